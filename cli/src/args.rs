@@ -7,13 +7,13 @@ use clap_complete::Shell;
 use holdfast_client::{Client, Options};
 
 use crate::api::{Api, Login, PATIENCE, absolute};
-use crate::exit::Outcome;
+use crate::exit::{self, Outcome};
 use crate::output::Format;
 use crate::{admin, bench, cert, kv, probe, roles, up};
 
 /// A sharded, strongly consistent key-value store. Without a command: a local cluster, as `holdfast up`.
 #[derive(Debug, Parser)]
-#[command(name = "holdfast", version, propagate_version = true, max_term_width = 120)]
+#[command(name = "holdfast", version, propagate_version = true, max_term_width = 120, after_help = exit::CODES)]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Option<Command>,
@@ -22,7 +22,7 @@ pub(crate) struct Cli {
 /// What a data command takes besides its own.
 #[derive(Debug, Args)]
 pub(crate) struct DataArgs {
-    /// How results are printed; a table loses its borders where standard output is not a terminal
+    /// How results are printed
     #[arg(short, long, value_enum, default_value_t)]
     pub(crate) output: Format,
     #[command(flatten)]
@@ -64,7 +64,7 @@ impl ReachArgs {
 /// What an admin command takes besides its own.
 #[derive(Debug, Args)]
 pub(crate) struct AdminArgs {
-    /// How results are printed; a table loses its borders where standard output is not a terminal
+    /// How results are printed
     #[arg(short, long, value_enum, default_value_t)]
     pub(crate) output: Format,
     /// The placement member to ask; any will do

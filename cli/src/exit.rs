@@ -6,6 +6,10 @@ use std::process::ExitCode;
 /// The end of a command.
 pub(crate) type Outcome<T = ()> = Result<T, Failure>;
 
+/// What `holdfast --help` says of [`Exit`].
+pub(crate) const CODES: &str = "Exit codes: 0 done, 1 other, 2 usage, 3 not found, 4 precondition failed, 5 unavailable, 6 outcome unknown, \
+                                7 a store's data is damaged, 8 the cluster is critical";
+
 /// The exit codes, fixed: scripts rely on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]

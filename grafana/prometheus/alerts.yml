@@ -25,7 +25,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} store(s) of {{ $labels.job }} are down"
-          description: "The placement driver has given up waiting for them and makes their replicas anew elsewhere."
+          description: "The placement driver has not heard from them for half a minute. After ten minutes (store_replace_after_ms) it has their replicas made anew elsewhere."
           runbook_url: docs/runbook.md#holdfaststoredown
       - alert: HoldfastStoreDamaged
         expr: job_state:holdfast_placement_stores:max{state="lost"} > 0
@@ -54,7 +54,8 @@ groups:
         expr: |
           sum by (job) (job_health:holdfast_placement_ranges:max{health=~"under|down_replica"}) > 0
             and on (job) sum by (job) (holdfast_placement_operators_pending) == 0
-        for: 5m
+        # A store that is down is waited for first: ten minutes, by default.
+        for: 15m
         labels: {severity: critical}
         annotations:
           summary: "Ranges of {{ $labels.job }} lack a replica and nothing is done about it"

@@ -65,7 +65,7 @@ tests:
           - exp_labels: {severity: warning, job: holdfast, state: down}
             exp_annotations:
               summary: 1 store(s) of holdfast are down
-              description: The placement driver has given up waiting for them and makes their replicas anew elsewhere.
+              description: The placement driver has not heard from them for half a minute. After ten minutes (store_replace_after_ms) it has their replicas made anew elsewhere.
               runbook_url: docs/runbook.md#holdfaststoredown
       - {alertname: HoldfastStoreDown, eval_time: 7m}
       # It is being made whole: nobody has to come.
@@ -79,6 +79,24 @@ tests:
           - {labels: '{alertname="HoldfastStoreDown"}', value: 1}
           - {labels: '{alertname="HoldfastStoreSilent"}', value: 1}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 8m, exp_samples: []}
+
+  - name: a store that is gone is waited for, and then its replicas are made anew, or there is no room for them
+    interval: 15s
+    input_series:
+      - {series: 'holdfast_placement_ranges{job="holdfast",instance="p",health="down_replica"}', values: '0x2 4x80'}
+      - {series: 'holdfast_placement_operators_pending{job="holdfast",instance="p",type="move_replica"}', values: '0x40 2x42'}
+      - {series: 'holdfast_placement_ranges{job="holdfast-2",instance="p",health="down_replica"}', values: '0x2 4x80'}
+      - {series: 'holdfast_placement_operators_pending{job="holdfast-2",instance="p",type="move_replica"}', values: '0x83'}
+    alert_rule_test:
+      - {alertname: HoldfastNoRoomForReplica, eval_time: 10m}
+      - alertname: HoldfastNoRoomForReplica
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: holdfast-2}
+            exp_annotations:
+              summary: Ranges of holdfast-2 lack a replica and nothing is done about it
+              description: "4 range(s) are in want of a replica and no operator is under way: most likely no store may take one."
+              runbook_url: docs/runbook.md#holdfastnoroomforreplica
 
   - name: all placement members and routers are killed, and those of another cluster are no targets any more
     interval: 1m

@@ -15,8 +15,8 @@ const HEADER: [&str; 10] = [
     "LOAD",
     "READS/S",
     "WRITES/S",
-    "READ/S",
-    "WRITTEN/S",
+    "BYTES READ/S",
+    "BYTES WRITTEN/S",
     "HOT KEY",
 ];
 

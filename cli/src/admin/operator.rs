@@ -16,7 +16,7 @@ pub(crate) enum OperatorCommand {
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Show one, with its steps
+    /// Print one, with its steps, as JSON
     Show {
         /// The operator
         id: u64,

@@ -6,6 +6,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use reqwest::Method;
 use serde::Serialize;
 use serde_json::{Value, json};
+use x509_parser::time::ASN1Time;
 
 use super::cell;
 use crate::args::AdminArgs;
@@ -54,22 +55,22 @@ pub(crate) struct CreateArgs {
     /// What it allows
     #[arg(long, value_enum)]
     role: TokenRole,
-    /// The keys for which it allows that begin with this; may be given again
+    /// Only for keys that begin with this; may be given several times
     #[arg(long = "prefix", value_name = "PREFIX")]
     prefixes: Vec<String>,
-    /// How long it is good: 90s, 30m, 12h, 7d
+    /// How long it is good: 90s, 30m, 12h, 7d [default: until it is revoked]
     #[arg(long, value_name = "DURATION", value_parser = seconds)]
     expires_in: Option<u64>,
     /// Grant it to the client certificate of this name rather than to a token
     #[arg(long, value_name = "NAME")]
     certificate: Option<String>,
-    /// Most requests a second at each router
+    /// Most requests a second at each router; 0 for no limit
     #[arg(long, value_name = "N", default_value_t = 0)]
     requests_per_second: u32,
-    /// Most bytes of bodies a second at each router
+    /// Most bytes of bodies a second at each router; 0 for no limit
     #[arg(long, value_name = "N", default_value_t = 0)]
     bytes_per_second: u64,
-    /// Most requests at a time at each router
+    /// Most requests at a time at each router; 0 for no limit
     #[arg(long, value_name = "N", default_value_t = 0)]
     concurrent_requests: u32,
     #[command(flatten)]
@@ -180,9 +181,19 @@ fn row(token: &Value) -> Vec<String> {
         list("prefixes") + &list("prefixes_base64"),
         token["expires_ms"]
             .as_u64()
-            .map_or_else(|| "never".to_owned(), |ms| (ms / 1_000).to_string()),
+            .map_or_else(|| "never".to_owned(), moment),
         limits.join(" "),
     ]
+}
+
+/// A time for people, given in milliseconds since the Unix epoch.
+fn moment(ms: u64) -> String {
+    let seconds = ms / 1_000;
+    let time = i64::try_from(seconds).map(ASN1Time::from_timestamp);
+    match time {
+        Ok(Ok(time)) => time.to_string(),
+        _ => seconds.to_string(),
+    }
 }
 
 /// A duration with its unit, in seconds.
@@ -206,6 +217,14 @@ fn seconds(text: &str) -> Result<u64, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn when_a_token_expires_is_told_as_a_date() {
+        let token = json!({"id": 1, "expires_ms": 1_800_000_000_000_u64});
+        assert_eq!(row(&token)[5], "Jan 15 08:00:00 2027 +00:00");
+        assert_eq!(row(&json!({"id": 1}))[5], "never");
+        assert_eq!(moment(u64::MAX), (u64::MAX / 1_000).to_string());
+    }
 
     #[test]
     fn durations_have_units() {

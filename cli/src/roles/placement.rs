@@ -27,11 +27,11 @@ struct Flags {
     #[arg(long, value_name = "DIR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     data_dir: Option<PathBuf>,
-    /// Address for the admin API and the console
+    /// Address for the admin API and the console [default: 127.0.0.1:7410]
     #[arg(long, value_name = "ADDR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     http: Option<String>,
-    /// Address for RPC
+    /// Address for RPC [default: 127.0.0.1:7450]
     #[arg(long, value_name = "ADDR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     rpc: Option<String>,

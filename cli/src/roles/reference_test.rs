@@ -212,6 +212,26 @@ fn the_committed_document_is_the_present_one() {
     );
 }
 
+#[test]
+fn the_help_of_a_role_tells_its_default_addresses() {
+    let placement = serde_json::to_value(holdfast_placement::Config::default()).expect("JSON");
+    let store = serde_json::to_value(holdfast_store::Config::default()).expect("JSON");
+    for (name, defaults) in [("placement", placement), ("store", store)] {
+        let command = role(name);
+        for setting in ["http", "rpc"] {
+            let argument = command
+                .get_arguments()
+                .find(|argument| argument.get_id() == setting);
+            let help = argument.and_then(|argument| argument.get_help()).expect("help");
+            let default = defaults[setting].as_str().expect("an address");
+            assert!(
+                help.to_string().ends_with(&format!("[default: {default}]")),
+                "{name}: {help}"
+            );
+        }
+    }
+}
+
 /// What a role makes of a file, and of what its environment adds.
 fn settings(role: &str, file: &str, environment: &[(&str, &str)]) -> Table {
     let environment = environment

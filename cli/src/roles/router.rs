@@ -17,7 +17,7 @@ pub(crate) struct RouterArgs {
 
 #[derive(Debug, Args, Serialize)]
 struct Flags {
-    /// Address to serve clients on
+    /// Address for clients
     #[arg(long, value_name = "ADDR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     http: Option<String>,
@@ -25,7 +25,7 @@ struct Flags {
     #[arg(long, value_name = "RPC,RPC…", value_delimiter = ',')]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     placement: Vec<String>,
-    /// What others dial, when that is another address
+    /// What clients dial, when that is another address
     #[arg(long, value_name = "ADDR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     advertise: Option<String>,

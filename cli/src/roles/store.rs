@@ -28,11 +28,11 @@ struct Flags {
     #[arg(long, value_name = "DIR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     data_dir: Option<PathBuf>,
-    /// Address for health, metrics and debug
+    /// Address for health, metrics and debug [default: 127.0.0.1:7420]
     #[arg(long, value_name = "ADDR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     http: Option<String>,
-    /// Address for RPC
+    /// Address for RPC [default: 127.0.0.1:7460]
     #[arg(long, value_name = "ADDR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     rpc: Option<String>,

@@ -31,22 +31,22 @@ pub(crate) struct UpArgs {
     /// Where members keep their data and logs
     #[arg(long, value_name = "DIR", default_value = "holdfast-data")]
     data_dir: PathBuf,
-    /// Stores
+    /// How many stores
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=30))]
     stores: u16,
-    /// Placement members: 1, 3 or 5
+    /// How many placement members: 1, 3 or 5
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = placements)]
     placements: u16,
-    /// Routers
+    /// How many routers
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=9))]
     routers: u16,
-    /// Routers listen here and after, placement members from ten on, stores from twenty on, internal RPC from fifty on
+    /// First port: routers from here on, the launcher at +9, placement members from +10, stores from +20, RPC from +50
     #[arg(long, value_name = "P", default_value_t = 7400, value_parser = clap::value_parser!(u16).range(1024..=65000))]
     base_port: u16,
     /// Use a temporary directory, removed at the end
     #[arg(long, conflicts_with = "data_dir")]
     ephemeral: bool,
-    /// Start a member that died again
+    /// Start members again that have died
     #[arg(long)]
     restart: bool,
 }
