@@ -46,10 +46,8 @@ steps! {
     ChildStarted = "child-started",
     /// A step of a merge (freezing, thawing) is applied, and nobody was told.
     MergeApplied = "merge-applied",
-    /// A neighbour's replica has ended, and is noted as about to be taken over.
+    /// The replica of a range that was merged away has ended, and is noted as about to be taken over, or to give way to a snapshot.
     TakeoverBegun = "takeover-begun",
-    /// The replica of a range that was merged away has ended, and is noted as about to give way to a snapshot.
-    ReplicaDisplaced = "replica-displaced",
     /// A neighbour's rows are this range's, and its replica is not buried.
     TakenOver = "taken-over",
     /// A replica that was taken over is about to be buried.

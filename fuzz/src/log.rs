@@ -8,12 +8,11 @@ use crate::input::Input;
 pub(crate) const ENTRY: u8 = 0;
 pub(crate) const VOTE: u8 = 1;
 pub(crate) const PURGED: u8 = 2;
-pub(crate) const SWEPT: u8 = 3;
-pub(crate) const LEADERS: u8 = 4;
+pub(crate) const LEADERS: u8 = 3;
 
 pub(crate) fn target(data: &[u8]) {
     let mut input = Input::new(data);
-    match input.byte() % 5 {
+    match input.byte() % 4 {
         ENTRY => entry(input.number(), input.rest()),
         VOTE => {
             if let Ok(vote) = records::decode_vote(input.rest()) {
@@ -28,17 +27,12 @@ pub(crate) fn target(data: &[u8]) {
                 );
             }
         }
-        LEADERS => {
+        _ => {
             if let Ok(leaders) = records::decode_leaders(input.rest()) {
                 assert_eq!(
                     records::decode_leaders(&records::encode_leaders(&leaders)),
                     Ok(leaders)
                 );
-            }
-        }
-        _ => {
-            if let Ok(swept) = records::decode_swept(input.rest()) {
-                assert_eq!(records::decode_swept(&records::encode_swept(swept)), Ok(swept));
             }
         }
     }

@@ -63,6 +63,7 @@ struct Round {
     /// What was seen before it.
     seen: Seen,
     ended: Instant,
+    /// Without what it waited for.
     took: Duration,
 }
 
@@ -87,12 +88,12 @@ impl Rounds {
     }
 
     /// Notes a round that is over.
-    fn ended(&mut self, seen: Seen, began: Instant, now: Instant) {
+    fn ended(&mut self, seen: Seen, took: Duration, now: Instant) {
         self.is_new = false;
         self.last = Some(Round {
             seen,
             ended: now,
-            took: now.saturating_duration_since(began),
+            took,
         });
     }
 }
@@ -109,10 +110,11 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
     let mut ticks = clock::every(INTERVAL);
     let mut rounds = Rounds::default();
     while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
-        let (seen, began) = (look(&host), clock::now());
-        let is_due = rounds.is_due(seen, began) && site.engine.pressure().l0_runs < WAITING_RUNS;
+        let seen = look(&host);
+        let is_due = rounds.is_due(seen, clock::now()) && site.engine.pressure().l0_runs < WAITING_RUNS;
         let done = if is_due {
-            go_round(site, &shutdown).await
+            let took = go_round(site, &shutdown).await;
+            took.map(|took| rounds.ended(seen, took, clock::now()))
         } else if seen.refuses {
             // Views that were open during the last round kept its tables.
             site.engine.forget_unread().await
@@ -121,9 +123,6 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
         };
         if done.is_err() {
             return; // The engine has told those who end the process.
-        }
-        if is_due {
-            rounds.ended(seen, began, clock::now());
         }
     }
 }
@@ -139,18 +138,19 @@ fn look(host: &Host) -> Seen {
     }
 }
 
-/// Once over all tables, the oldest first: what newer ones have to say of them is still there then.
-async fn go_round(site: &Site, shutdown: &CancellationToken) -> Result<(), engine::Error> {
+/// Once over all tables, the oldest first: what newer ones have to say of them is still there then. How long that took, without what it
+/// waited for: room for what is in memory, and views.
+async fn go_round(site: &Site, shutdown: &CancellationToken) -> Result<Duration, engine::Error> {
     let engine = &site.engine;
     engine.write_out().await?;
     while engine.pressure().sealed_memtables > 0 {
         if shutdown.run_until_cancelled(clock::sleep(PAUSE)).await.is_none() {
-            return Ok(());
+            return Ok(Duration::ZERO);
         }
         // What only views had that are closed by now may be the room that it waits for.
         engine.forget_unread().await?;
     }
-    let mut renewed = 0;
+    let (mut renewed, mut took) = (0, Duration::ZERO);
     for table in engine.tables() {
         let (began, disk) = (clock::now(), site.disk.clone());
         let is_worthwhile = move |dead, alive| is_worthwhile(dead, alive, disk.free());
@@ -158,6 +158,7 @@ async fn go_round(site: &Site, shutdown: &CancellationToken) -> Result<(), engin
         renewed += usize::from(is_renewed);
         // Half of the time is for others.
         let mut rest = began.elapsed();
+        took += 2 * rest;
         // Views may be open for long, and keep the next one as well: nothing would come back, and each would take what is left of it.
         while shutdown.run_until_cancelled(clock::sleep(rest)).await.is_some() {
             if !is_renewed || !engine.is_kept(table).await? {
@@ -166,11 +167,11 @@ async fn go_round(site: &Site, shutdown: &CancellationToken) -> Result<(), engin
             rest = PAUSE;
         }
         if shutdown.is_cancelled() {
-            return Ok(());
+            break;
         }
     }
     tracing::debug!(renewed, "went round the tables for want of room");
-    Ok(())
+    Ok(took)
 }
 
 #[cfg(test)]
@@ -188,8 +189,9 @@ mod tests {
     fn after_a_round() -> (Rounds, Instant) {
         let (mut rounds, began) = (Rounds::default(), clock::now());
         assert!(rounds.is_due(SHORT, began));
-        let ended = began + Duration::from_secs(10);
-        rounds.ended(SHORT, began, ended);
+        let took = Duration::from_secs(10);
+        let ended = began + took;
+        rounds.ended(SHORT, took, ended);
         (rounds, ended)
     }
 

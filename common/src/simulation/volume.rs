@@ -5,6 +5,7 @@
 //! the first on as chance has it: the journal's pages reach the disk in order or not at all, and half a batch is none.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Bound::Included;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -120,6 +121,21 @@ impl Volume {
         self.syncs += 1;
     }
 
+    /// The keyspace's tables are written anew without the rows from `first` to `last`, and no crash brings those back. Batches that are not
+    /// synced may still have them, as a journal has.
+    pub fn forget(&mut self, keyspace: &str, first: &[u8], last: &[u8]) {
+        for keyspaces in [&mut self.now, &mut self.synced] {
+            let Some(rows) = keyspaces.get_mut(keyspace) else {
+                continue;
+            };
+            let found = rows.range::<[u8], _>((Included(first), Included(last)));
+            let gone: Vec<Bytes> = found.map(|(key, _)| key.clone()).collect();
+            for key in gone {
+                Arc::make_mut(rows).remove(&key);
+            }
+        }
+    }
+
     fn after(&self, crash: Crash, random: &mut impl Rng) -> Self {
         let least = match crash {
             Crash::Process => self.flushed,
@@ -186,5 +202,18 @@ mod tests {
         for _ in 0..100 {
             assert!(keys(&volume.after(Crash::Process, &mut random)).len() >= 2);
         }
+    }
+
+    #[test]
+    fn what_tables_leave_out_is_gone_after_a_power_cut_too() {
+        let mut volume = Volume::default();
+        for key in ["a", "b", "c", "d"] {
+            volume.commit(put(key));
+        }
+        volume.sync();
+        volume.forget("rows", b"b", b"c");
+        assert_eq!(keys(&volume), ["a", "d"]);
+        let left = volume.after(Crash::Power, &mut StdRng::seed_from_u64(1));
+        assert_eq!(keys(&left), ["a", "d"]);
     }
 }

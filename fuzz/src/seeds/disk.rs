@@ -82,11 +82,6 @@ fn log() -> Vec<Seed> {
         ),
         Seed::new(
             "log",
-            "swept",
-            Output::new(log::SWEPT).rest(&records::encode_swept(800)),
-        ),
-        Seed::new(
-            "log",
             "leaders",
             Output::new(log::LEADERS).rest(&records::encode_leaders(&[
                 LogId::new_term_index(3, 800),

@@ -140,6 +140,24 @@ fn a_merge_without_room_is_put_off_and_all_else_goes_on() {
 }
 
 #[test]
+fn a_merge_that_was_begun_without_room_leaves_some_to_others() {
+    let (dir, runtime) = (TempDir::new().unwrap(), runtime());
+    let engine = open(&dir);
+    let data = fjalls(&engine);
+    let left_free = &Tree::tree_config(&data.tree).left_free;
+    left_free.store(u64::MAX, Ordering::Relaxed);
+    let value = "v".repeat(1 << 20);
+    // With twelve runs it is begun all the same. Fjall's one worker comes to that before it writes the last of them out.
+    for _ in 0..16 {
+        seal(&runtime, &engine, "a", &value);
+        until(&runtime, "a table", || data.sealed_memtable_count() == 0);
+    }
+    let runs = engine.pressure().l0_runs;
+    assert!(runs >= 12, "{runs} runs are left");
+    assert_eq!(data.get("a").unwrap().as_deref(), Some(value.as_bytes()));
+}
+
+#[test]
 fn a_merge_keeps_no_old_rows_for_a_view_that_has_its_own_tables() {
     let (dir, runtime) = (TempDir::new().unwrap(), runtime());
     let engine = open(&dir);

@@ -3,6 +3,9 @@
 //! It sleeps until something is written, lets more gather, and commits it all as one batch. Requests (views, syncs) and
 //! many bytes end the gathering at once. Under a steady load nobody has to wake it: it finds new writes after each
 //! commit and goes straight on to gathering.
+//!
+//! Nobody else opens views, and it opens none in the middle of a commit. So a row takes the place of its last version in memory if no open view reads
+//! that.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -225,8 +228,8 @@ impl Worker {
 
     /// Commits what there is and answers who waited for that. True when the thread is to end.
     fn round(&mut self) -> Result<bool, Error> {
-        let drained = self.shared.pending.write().drain(MAX_COMMIT_BYTES);
-        self.commit(&drained)?;
+        let mut drained = self.shared.pending.write().drain(MAX_COMMIT_BYTES);
+        self.commit(&mut drained)?;
         self.answer(drained.upto)
     }
 
@@ -262,32 +265,28 @@ impl Worker {
         written || !self.shared.requests.lock().waiting.is_empty()
     }
 
-    fn commit(&mut self, drained: &Drained) -> Result<(), Error> {
-        if drained.bytes == 0 {
+    fn commit(&mut self, drained: &mut Drained) -> Result<(), Error> {
+        let (held, upto) = (drained.bytes, drained.upto);
+        if held == 0 {
             return Ok(());
         }
         let shared = &*self.shared;
-        let coalesced = drained.coalesce();
+        let mut coalesced = drained.coalesce();
         let batch = OwnedWriteBatch::with_capacity(shared.db.clone(), coalesced.len() + 1);
-        let mut batch = batch.durability(Some(PersistMode::Buffer));
+        let mut batch = batch.durability(Some(PersistMode::Buffer)).over_unread();
         batch.insert(&shared.data, SEAL_KEY, self.seal().encode());
         let (mut bytes, mut removed) = (0, 0);
         let apart = crate::failpoint::applied_is_written_apart();
+        let mut rest = OwnedWriteBatch::with_capacity(shared.db.clone(), 0);
         for row in coalesced.rows() {
-            if apart && keys::range_of_row(&row.key).is_none() {
-                continue;
-            }
             bytes += row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
             removed += u64::from(row.value.is_none() && row.key.first() == Some(&keys::RECORD));
-            put(&mut batch, &shared.data, row);
+            let is_behind = apart && keys::range_of_row(&row.key).is_none();
+            let batch = if is_behind { &mut rest } else { &mut batch };
+            put(batch, &shared.data, row);
         }
         batch.commit()?;
         if apart {
-            let mut rest = OwnedWriteBatch::with_capacity(shared.db.clone(), coalesced.len());
-            let behind = coalesced
-                .rows()
-                .filter(|row| keys::range_of_row(&row.key).is_none());
-            behind.for_each(|row| put(&mut rest, &shared.data, row));
             rest.durability(Some(PersistMode::Buffer)).commit()?;
         }
         self.memtable.keep()?;
@@ -300,13 +299,13 @@ impl Worker {
         let mut passing = coalesced.passing().peekable();
         loop {
             let rows = passing.by_ref().take(RETIRE_ROWS);
-            shared.pending.write().retire(rows, drained.upto);
+            shared.pending.write().retire(rows, upto);
             if passing.peek().is_none() {
                 break;
             }
         }
         while shared.pending.write().tidy() {}
-        shared.bytes.fetch_sub(drained.bytes, Ordering::Relaxed);
+        shared.bytes.fetch_sub(held, Ordering::Relaxed);
         shared.room.notify_waiters();
         Ok(())
     }
@@ -384,9 +383,10 @@ impl Worker {
     }
 }
 
-fn put(batch: &mut OwnedWriteBatch, data: &Keyspace, row: &Row) {
-    match &row.value {
-        Some(value) => batch.insert(data, row.key.to_bytes(), value.clone()),
+/// Takes the row's value, and leaves its key.
+fn put(batch: &mut OwnedWriteBatch, data: &Keyspace, row: &mut Row) {
+    match row.value.take() {
+        Some(value) => batch.insert(data, row.key.to_bytes(), value),
         None => batch.remove(data, row.key.to_bytes()),
     }
 }

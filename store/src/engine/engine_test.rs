@@ -211,6 +211,24 @@ async fn a_killed_process_leaves_whole_batches_in_order() {
     }
 }
 
+/// The journal takes it in pieces, and is synced in between.
+#[tokio::test]
+async fn a_killed_process_leaves_a_large_batch_whole() {
+    let dir = TempDir::new().unwrap();
+    let engine = open(&dir);
+    let rows: Vec<_> = (0..300)
+        .map(|at| (format!("row/{at:03}"), "v".repeat(at * 977 % 30_000)))
+        .collect();
+    let mut batch = Batch::default();
+    for (key, value) in &rows {
+        batch.put(bytes(key), bytes(value));
+    }
+    engine.write(batch);
+    drop(engine.view().await.unwrap());
+    let left = left_behind(dir.path());
+    assert!(texts(open(&left).view().await.unwrap().range(b"row/", b"row0")) == rows);
+}
+
 #[tokio::test]
 async fn writers_wait_while_too_much_is_pending() {
     let dir = TempDir::new().unwrap();
@@ -513,3 +531,5 @@ async fn the_size_of_memtables_is_that_of_the_last_opening() {
 mod background;
 #[path = "tables_test.rs"]
 mod tables_anew;
+#[path = "written_over_test.rs"]
+mod written_over;

@@ -106,50 +106,53 @@ impl Pending {
 
 impl Drained {
     /// The rows to commit: the newest of each key, without rows that were born and removed in between.
-    pub(crate) fn coalesce(&self) -> Coalesced<'_> {
+    pub(crate) fn coalesce(&mut self) -> Coalesced<'_> {
+        let limit = self.limit;
         let count = self.batches.iter().map(|batch| batch.rows().len()).sum();
         let mut versions: Vec<Version<'_>> = Vec::with_capacity(count);
-        let in_order = self.batches.iter().flat_map(Batch::rows);
+        let in_order = self.batches.iter_mut().flat_map(Batch::rows_mut);
         versions.extend(in_order.zip(0..).map(|(row, at)| Version {
             head: Head::of(&row.key),
+            is_known: !row.first,
             row,
             at,
         }));
         // The newest of a key first. They must be in the order of their keys anyway: neighbours are found faster in the
         // memtable one after the other.
         versions.sort_unstable_by(|a, b| a.cmp_key(b).then(b.at.cmp(&a.at)));
-        let mut rows = Vec::with_capacity(count);
-        let mut passing = Vec::new();
-        let mut cancelled = 0;
-        for versions in versions.chunk_by(|a, b| a.cmp_key(b).is_eq()) {
+        versions.dedup_by(|older, newest| {
+            let is_same = older.cmp_key(newest).is_eq();
+            if is_same {
+                // The database has what the oldest of them met. One that came later may have met nothing because of a removal among them,
+                // which the database has yet to see.
+                newest.is_known = older.is_known;
+            }
+            is_same
+        });
+        let newest = versions.into_iter().map(|version| {
             let Version {
-                row: newest, head, ..
-            } = versions[0];
-            // The database has what the oldest of them met. One that came later may have met nothing because of a removal among them, which
-            // the database has yet to see.
-            let is_known = !versions[versions.len() - 1].row.first;
-            let lives = newest.value.is_some() || is_known;
-            cancelled += usize::from(!lives);
-            rows.push((newest, lives));
+                head, row, is_known, ..
+            } = version;
             // Told from what is at hand: a long key lies elsewhere.
-            let cached =
-                (self.limit).cached_bytes(Some(&head.first()), newest.key.len(), newest.value.as_ref());
-            passing.extend((cached == 0 && !keys::is_note(head.first())).then_some(newest));
-        }
-        Coalesced {
-            rows,
-            passing,
-            cancelled,
-        }
+            let cached = limit.cached_bytes(Some(&head.first()), row.key.len(), row.value.as_ref());
+            Newest {
+                lives: row.value.is_some() || is_known,
+                passes: cached == 0 && !keys::is_note(head.first()),
+                row,
+            }
+        });
+        Coalesced(newest.collect())
     }
 }
 
 /// One version of a row, with what it is sorted by at hand.
 struct Version<'a> {
     head: Head,
-    row: &'a Row,
+    row: &'a mut Row,
     /// Its place among all that were drained.
     at: usize,
+    /// The database may have the key.
+    is_known: bool,
 }
 
 impl Version<'_> {
@@ -182,29 +185,34 @@ impl Head {
     }
 }
 
-/// What is left of drained batches.
-pub(crate) struct Coalesced<'a> {
-    /// The newest row of every key, and whether the database must see it.
-    rows: Vec<(&'a Row, bool)>,
-    /// Those among them that are of no use once they are committed.
-    passing: Vec<&'a Row>,
-    cancelled: usize,
+/// What is left of drained batches: the newest row of every key.
+pub(crate) struct Coalesced<'a>(Vec<Newest<'a>>);
+
+struct Newest<'a> {
+    row: &'a mut Row,
+    /// The database must see it.
+    lives: bool,
+    /// It is of no use once it is committed.
+    passes: bool,
 }
 
-impl<'a> Coalesced<'a> {
-    /// The rows that the database must see, in the order of their keys.
-    pub(crate) fn rows(&self) -> impl Iterator<Item = &'a Row> {
-        self.rows.iter().filter(|(_, lives)| *lives).map(|(row, _)| *row)
+impl Coalesced<'_> {
+    /// The rows that the database must see, in the order of their keys. Their values are for the taking: to clone one is to wait for memory that
+    /// no cache has any more.
+    pub(crate) fn rows(&mut self) -> impl Iterator<Item = &mut Row> {
+        let living = self.0.iter_mut().filter(|newest| newest.lives);
+        living.map(|newest| &mut *newest.row)
     }
 
     /// How many rows [`Self::rows`] gives.
     pub(crate) fn len(&self) -> usize {
-        self.rows.len() - self.cancelled
+        self.0.iter().filter(|newest| newest.lives).count()
     }
 
-    /// The rows that are of no use once they are committed, those that cancelled out among them.
-    pub(crate) fn passing(&self) -> impl Iterator<Item = &'a Row> {
-        self.passing.iter().copied()
+    /// The rows that are of no use once they are committed, those that cancelled out among them. Their values may have been taken.
+    pub(crate) fn passing(&self) -> impl Iterator<Item = &Row> {
+        let passing = self.0.iter().filter(|newest| newest.passes);
+        passing.map(|newest| &*newest.row)
     }
 }
 
@@ -231,26 +239,24 @@ mod tests {
         batch
     }
 
-    fn committed(drained: &Drained) -> Vec<(&str, Option<&str>)> {
-        let coalesced = drained.coalesce();
+    fn committed(drained: &mut Drained) -> Vec<(&str, Option<&str>)> {
         let text = |bytes| std::str::from_utf8(bytes).unwrap();
-        let mut rows: Vec<_> = coalesced
-            .rows()
-            .map(|row| (text(&row.key), row.value.as_deref().map(text)))
-            .collect();
-        rows.sort_unstable();
-        rows
+        let living = drained.coalesce().0.into_iter().filter(|newest| newest.lives);
+        let rows = living.map(|newest| &*newest.row);
+        rows.map(|row| (text(&row.key), row.value.as_deref().map(text)))
+            .collect()
     }
 
-    fn retire(pending: &mut Pending, drained: &Drained) {
-        pending.retire(drained.coalesce().passing(), drained.upto);
+    fn retire(pending: &mut Pending, drained: &mut Drained) {
+        let upto = drained.upto;
+        pending.retire(drained.coalesce().passing(), upto);
     }
 
     #[test]
     fn a_value_stays_until_it_is_committed() {
         let mut pending = Pending::new(0);
         pending.write(batch(&[("a", Some("1")), ("b", None)]));
-        let drained = pending.drain(usize::MAX);
+        let mut drained = pending.drain(usize::MAX);
         assert_eq!(
             pending.get(b"a"),
             Some(Some("1".into())),
@@ -261,7 +267,7 @@ mod tests {
             Some(None),
             "a removal hides what the database holds"
         );
-        retire(&mut pending, &drained);
+        retire(&mut pending, &mut drained);
         assert_eq!(pending.get(b"a"), None);
         assert_eq!(pending.get(b"b"), None);
     }
@@ -270,12 +276,12 @@ mod tests {
     fn a_newer_version_outlives_the_commit_of_an_older_one() {
         let mut pending = Pending::new(0);
         pending.write(batch(&[("a", Some("1"))]));
-        let drained = pending.drain(usize::MAX);
+        let mut drained = pending.drain(usize::MAX);
         pending.write(batch(&[("a", Some("2"))]));
-        retire(&mut pending, &drained);
+        retire(&mut pending, &mut drained);
         assert_eq!(pending.get(b"a"), Some(Some("2".into())));
-        let drained = pending.drain(usize::MAX);
-        retire(&mut pending, &drained);
+        let mut drained = pending.drain(usize::MAX);
+        retire(&mut pending, &mut drained);
         assert_eq!(pending.get(b"a"), None);
     }
 
@@ -285,9 +291,9 @@ mod tests {
         pending.write(batch(&[("a", Some("1")), ("b", Some("1"))]));
         pending.write(batch(&[("a", Some("2")), ("c", None)]));
         pending.write(batch(&[("a", Some("3"))]));
-        let drained = pending.drain(usize::MAX);
+        let mut drained = pending.drain(usize::MAX);
         assert_eq!(
-            committed(&drained),
+            committed(&mut drained),
             [("a", Some("3")), ("b", Some("1")), ("c", None)]
         );
     }
@@ -299,9 +305,9 @@ mod tests {
         born.put_first(*b"once", "1".into());
         pending.write(born);
         pending.write(batch(&[("once", None), ("kept", None)]));
-        let drained = pending.drain(usize::MAX);
-        assert_eq!(committed(&drained), [("kept", None)]);
-        retire(&mut pending, &drained);
+        let mut drained = pending.drain(usize::MAX);
+        assert_eq!(committed(&mut drained), [("kept", None)]);
+        retire(&mut pending, &mut drained);
         assert_eq!(pending.get(b"once"), None);
     }
 
@@ -313,7 +319,7 @@ mod tests {
         pending.write(born);
         pending.drain(usize::MAX);
         pending.write(batch(&[("once", None)]));
-        assert_eq!(committed(&pending.drain(usize::MAX)), [("once", None)]);
+        assert_eq!(committed(&mut pending.drain(usize::MAX)), [("once", None)]);
     }
 
     /// As a lock that is taken again and again.
@@ -330,14 +336,14 @@ mod tests {
             came(&mut pending);
             went(&mut pending);
         }
-        assert!(committed(&pending.drain(usize::MAX)).is_empty());
+        assert!(committed(&mut pending.drain(usize::MAX)).is_empty());
         came(&mut pending);
-        assert_eq!(committed(&pending.drain(usize::MAX)), [("again", Some("1"))]);
+        assert_eq!(committed(&mut pending.drain(usize::MAX)), [("again", Some("1"))]);
         // The database has it, and must not keep it because it was written anew before it went for good.
         went(&mut pending);
         came(&mut pending);
         went(&mut pending);
-        assert_eq!(committed(&pending.drain(usize::MAX)), [("again", None)]);
+        assert_eq!(committed(&mut pending.drain(usize::MAX)), [("again", None)]);
     }
 
     #[test]
@@ -346,12 +352,18 @@ mod tests {
         for value in ["1", "2", "3"] {
             pending.write(batch(&[("a", Some(value))]));
         }
-        let drained = pending.drain(1);
-        assert_eq!((committed(&drained), drained.upto), (vec![("a", Some("1"))], 1));
-        retire(&mut pending, &drained);
+        let mut drained = pending.drain(1);
+        assert_eq!(
+            (drained.upto, committed(&mut drained)),
+            (1, vec![("a", Some("1"))])
+        );
+        retire(&mut pending, &mut drained);
         assert_eq!(pending.get(b"a"), Some(Some("3".into())));
-        let drained = pending.drain(usize::MAX);
-        assert_eq!((committed(&drained), drained.upto), (vec![("a", Some("3"))], 3));
+        let mut drained = pending.drain(usize::MAX);
+        assert_eq!(
+            (drained.upto, committed(&mut drained)),
+            (3, vec![("a", Some("3"))])
+        );
         assert!(pending.is_drained());
     }
 
@@ -379,8 +391,8 @@ mod tests {
                 pending.write(batch);
                 expected.insert(key, vec![value]);
             }
-            let drained = pending.drain(usize::MAX);
-            let coalesced = drained.coalesce();
+            let mut drained = pending.drain(usize::MAX);
+            let mut coalesced = drained.coalesce();
             let rows: Vec<_> = coalesced
                 .rows()
                 .map(|row| (row.key.to_vec(), row.value.as_ref().expect("a value").to_vec()))

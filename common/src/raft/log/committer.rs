@@ -9,6 +9,7 @@
 //! An error ends it all: after a failed write or fsync nobody knows what is on disk, and a second fsync would report
 //! success for pages that the kernel has already dropped. Everyone who waits is told, and every later call fails.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -23,19 +24,11 @@ use crate::raft::lsm::MemtableBound;
 use super::database::{Database, KEYSPACES, Row, Space};
 use super::error::Error;
 use super::health::Health;
-use super::keys;
+use super::keys::{self, GroupId};
 use super::metrics::Metrics;
 use super::news::News;
 use super::queue::{Queue, Taken, Write};
-use super::sweep::Sweeps;
-
-/// Deletions that ride along with a batch that somebody waits for.
-const SWEEP_ROWS_BUSY: u64 = 256;
-/// Deletions in a batch that nobody waits for.
-const SWEEP_ROWS_IDLE: u64 = 4096;
-/// A keyspace that is never written keeps old journals from being deleted. `raft` gets a seal with every batch, `log` a
-/// row each time so many batches have passed.
-const PULSE_INTERVAL: u64 = 1024;
+use super::sweep::SweepOrder;
 
 /// How long a simulated disk takes to sync, at least; at most twice as long.
 #[cfg(feature = "simulation")]
@@ -61,7 +54,8 @@ pub(super) struct Committer {
     pub(super) metrics: Metrics,
     /// Who waits on this runtime is told there; without one, here.
     pub(super) runtime: Option<Handle>,
-    pub(super) sweeps: Sweeps,
+    /// Up to where groups were purged since the last sync: after a power cut they may need those entries.
+    pub(super) purges: HashMap<GroupId, u64>,
     pub(super) memtables: [MemtableBound; KEYSPACES],
     /// The number of the last batch, for others to see.
     pub(super) commits: Arc<AtomicU64>,
@@ -82,7 +76,7 @@ impl Committer {
         let _entered = runtime.as_ref().map(Handle::enter);
         let mut writes = Vec::new();
         let mut rows = Vec::new();
-        while self.queue.take(&mut writes, self.sweeps.is_empty()) != Taken::Closed {
+        while self.queue.take(&mut writes, true) != Taken::Closed {
             self.health.progress.begin(clock::now());
             let committed = self
                 .commit(&mut writes, &mut rows)
@@ -109,11 +103,11 @@ impl Committer {
         loop {
             match self.queue.take(&mut writes, false) {
                 Taken::Closed => break,
-                Taken::Nothing if self.sweeps.is_empty() => {
+                Taken::Nothing => {
                     self.queue.filled().await;
                     continue;
                 }
-                Taken::Nothing | Taken::Writes => {}
+                Taken::Writes => {}
             }
             self.health.progress.begin(clock::now());
             let committed = match self.commit(&mut writes, &mut rows) {
@@ -136,24 +130,23 @@ impl Committer {
         }
     }
 
-    /// Makes one batch of the writes and of what is to be swept.
+    /// Makes one batch of the writes.
     fn commit(&mut self, writes: &mut [Write], rows: &mut Vec<Row>) -> Result<Batch, Error> {
         let entries = writes.iter().map(|write| write.entries).sum();
         let durable = writes.iter().any(|write| write.durable);
         for write in &mut *writes {
             rows.append(&mut write.rows);
-            if let Some(order) = write.sweep.take() {
-                self.sweeps.obey(order);
+            match write.sweep.take() {
+                Some(SweepOrder::Purged(group, last)) => {
+                    self.purges.insert(group, last);
+                }
+                Some(SweepOrder::Cancel(group)) => {
+                    self.purges.remove(&group);
+                    self.database.forget_nothing(group);
+                }
+                None => {}
             }
         }
-        self.sweeps.advance(
-            if writes.is_empty() {
-                SWEEP_ROWS_IDLE
-            } else {
-                SWEEP_ROWS_BUSY
-            },
-            rows,
-        );
         let commit = self.commits.load(Ordering::Relaxed) + 1;
         rows.extend(self.seal(commit));
         keep_last_of_each_key(rows);
@@ -188,23 +181,31 @@ impl Committer {
         self.durable = batch.commit;
         self.acknowledged
             .record(batch.commit)
-            .map_err(|error| Error::Failed(error.to_string()))
+            .map_err(|error| Error::Failed(error.to_string()))?;
+        for (group, last) in self.purges.drain() {
+            self.database.forget(group, last);
+        }
+        Ok(())
     }
 
-    /// The rows that every batch carries for its own sake.
-    fn seal(&self, commit: u64) -> impl Iterator<Item = Row> + use<> {
+    /// The rows that every batch carries for its own sake, one in each keyspace.
+    ///
+    /// Fjall tells by the newest row in a keyspace's tables which journals are done with, and from where on a start reads them again. Entries are
+    /// [left out](super::sweep) of tables; what stays of their batch is its pulse. Without it a start would bring them back, also those of a
+    /// group that was dropped since. And as it comes before all entries, tables overlap: those of a single group would lie side by side, never be
+    /// merged, and keep what is purged.
+    fn seal(&self, commit: u64) -> [Row; KEYSPACES] {
         let seal = Seal {
             commit,
             durable: self.acknowledged.attest(self.durable),
             floor: self.database.next_seqno(),
         };
-        let seal = Row::raft(SEAL_KEY, Some(seal.encode().to_vec()));
-        let pulse = commit.is_multiple_of(PULSE_INTERVAL).then(|| Row {
+        let pulse = Row {
             space: Space::Log,
             key: Bytes::from_static(keys::PULSE),
             value: Some(Bytes::copy_from_slice(&commit.to_be_bytes())),
-        });
-        [Some(seal), pulse].into_iter().flatten()
+        };
+        [Row::raft(SEAL_KEY, Some(seal.encode().to_vec())), pulse]
     }
 
     fn give_up(&self, error: Error, writes: Vec<Write>) {

@@ -1,8 +1,10 @@
 //! The fjall database under the log: two keyspaces, rows in and out. Only the committer writes.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use fjall::compaction::filter::Factory;
 use fjall::config::CompressionPolicy;
 use fjall::{CompressionType, KeyspaceCreateOptions, PersistMode};
 use parking_lot::Mutex;
@@ -13,6 +15,7 @@ use crate::raft::lsm::{self, Guard, Keyspace, OwnedWriteBatch, Readable as _};
 use super::Options;
 use super::error::Error;
 use super::keys::{self, GroupId};
+use super::sweep::Garbage;
 
 /// Fjall moves on to the next journal file every 64 MB and, past this total, flushes what keeps the oldest from going, which is the
 /// `raft` keyspace: it fills slowly. Two files at a time, because what is removed at once keeps the disk busy at once.
@@ -72,6 +75,7 @@ pub(super) struct Database {
     fjall: lsm::Database,
     raft: Keyspace,
     log: Keyspace,
+    garbage: Garbage,
     /// Held while a batch commits and while a snapshot is opened: one opened in the middle of a commit can show half of it.
     pub(super) commit: Mutex<()>,
     #[cfg(test)]
@@ -82,8 +86,12 @@ impl Database {
     /// Opens the database in `dir`, whose journal has been checked, or creates it.
     pub(super) fn open(dir: &Path, options: &Options) -> Result<Self, OpenError> {
         let open = || -> fjall::Result<Self> {
+            let garbage = Garbage::default();
+            let filter: Arc<dyn Factory> = Arc::new(garbage.clone());
+            let of_keyspace = move |name: &str| (name == keys::LOG_KEYSPACE).then(|| Arc::clone(&filter));
             let fjall = lsm::open(dir, |builder| {
                 builder
+                    .with_compaction_filter_factories(Arc::new(of_keyspace))
                     .manual_journal_persist(true)
                     .journal_compression(CompressionType::None)
                     .max_journaling_size(MAX_JOURNAL_BYTES)
@@ -96,6 +104,7 @@ impl Database {
                 fjall,
                 raft,
                 log,
+                garbage,
                 commit: Mutex::new(()),
                 #[cfg(test)]
                 fail_next_sync: false.into(),
@@ -141,16 +150,29 @@ impl Database {
             })
     }
 
-    /// The indices of a group's entries, as [`Database::entries`] would give them, in either direction.
+    /// The indices of a group's entries, as [`Database::entries`] would give them.
     pub(super) fn indices(
         &self,
         group: GroupId,
         first: u64,
         last: u64,
-    ) -> impl DoubleEndedIterator<Item = Result<u64, Error>> + use<> {
+    ) -> impl Iterator<Item = Result<u64, Error>> + use<> {
         self.log
             .range(keys::entries(group, first, last))
             .map(move |guard| index_of(group, &guard.key()?))
+    }
+
+    /// Has a group's entries up to `last`, inclusive, left out of all tables that are written from now on. The group's purge of them has to be
+    /// on disk: what is left out may be gone before anything else is.
+    pub(super) fn forget(&self, group: GroupId, last: u64) {
+        self.garbage.add(group, last);
+        #[cfg(feature = "simulation")]
+        self.log.forget(&keys::entries(group, 0, last));
+    }
+
+    /// Has nothing of a group left out of tables any more.
+    pub(super) fn forget_nothing(&self, group: GroupId) {
+        self.garbage.remove(group);
     }
 
     /// The sequence number that fjall will give out next.
@@ -204,6 +226,12 @@ impl Database {
     pub(super) fn rotate(&self) -> fjall::Result<()> {
         self.raft.rotate_memtable_and_wait()?;
         self.log.rotate_memtable_and_wait()
+    }
+
+    /// Merges all tables of entries now.
+    #[cfg(test)]
+    pub(super) fn merge(&self) -> fjall::Result<()> {
+        lsm::fjalls(&self.log).map_or(Ok(()), fjall::Keyspace::major_compact)
     }
 }
 

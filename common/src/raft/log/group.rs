@@ -101,7 +101,7 @@ impl GroupLog {
             };
             tracing::info!(range = %self.group.id.range, %last, %applied, "a log that ends in what was never committed begins anew");
             let mut rows = state.truncate_after(None);
-            rows.extend(state.purge(applied).into_iter().flat_map(|purged| purged.rows));
+            rows.extend(state.purge(applied));
             Ok(Some(Write {
                 rows,
                 entries: 0,
@@ -282,15 +282,15 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
         })?)
     }
 
-    /// Does not wait for the disk, nor for the entries to be deleted.
+    /// Does not wait for the disk.
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         self.group.shared.queue.admit().await?;
         Ok(self.group.write(|state| {
-            Ok(state.purge(log_id).map(|purged| Write {
-                rows: purged.rows,
+            Ok(state.purge(log_id).map(|row| Write {
+                rows: vec![row],
                 entries: 0,
                 durable: false,
-                sweep: Some(SweepOrder::Begin(purged.sweep)),
+                sweep: Some(SweepOrder::Purged(self.group.id, log_id.index)),
                 done: Done::Unwatched {
                     _group: Arc::clone(&self.group),
                 },

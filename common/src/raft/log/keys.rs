@@ -6,10 +6,10 @@
 //! | `raft` | `0x10`, caller's key | caller's value |
 //! | `raft` | `0x20`, range, replica, `1` | vote |
 //! | `raft` | `0x20`, range, replica, `2` | purged log id, or that nothing is purged; the first row a group ever gets |
-//! | `raft` | `0x20`, range, replica, `3` | index up to which purged entries are deleted |
+//! | `raft` | `0x20`, range, replica, `3` | of earlier builds: index up to which purged entries were deleted |
 //! | `raft` | `0x20`, range, replica, `4` | that the group is being destroyed |
 //! | `raft` | `0x20`, range, replica, `5` | the first entry of each [leader](super::leaders) |
-//! | `log` | `0x01` | number of the batch that wrote it, now and then |
+//! | `log` | `0x01` | number of the last batch |
 //! | `log` | `0x20`, range, replica, index | entry |
 
 use std::fmt;
@@ -22,7 +22,7 @@ pub(super) const RAFT_KEYSPACE: &str = "raft";
 /// The keyspace of entries.
 pub(super) const LOG_KEYSPACE: &str = "log";
 
-/// The row of the `log` keyspace that keeps it from idling.
+/// The row of the `log` keyspace that every batch writes.
 pub(super) const PULSE: &[u8] = &[0x01];
 
 const LOCAL: u8 = 0x10;
@@ -54,6 +54,7 @@ impl fmt::Display for GroupId {
 pub(super) enum GroupRow {
     Vote = 1,
     Purged = 2,
+    /// Only earlier builds write it.
     Swept = 3,
     Dropping = 4,
     Leaders = 5,
@@ -117,6 +118,12 @@ pub(super) fn index_of(key: &[u8]) -> Option<u64> {
     }
 }
 
+/// The group and the index in an entry's key, none if it is another row's.
+pub(super) fn entry_of(key: &[u8]) -> Option<(GroupId, u64)> {
+    // A group's rows of either keyspace begin alike.
+    group_of(key).zip(index_of(key))
+}
+
 /// The key of a local record; of all that begin with `key`, the common prefix.
 pub(super) fn local(key: &[u8]) -> Vec<u8> {
     let mut full = Vec::with_capacity(1 + key.len());
@@ -148,7 +155,7 @@ mod tests {
         fn entries_sort_by_group_and_index(a: (u64, u64, u64), b: (u64, u64, u64)) {
             let key = |(range, replica, index)| entry(group(range, replica), index);
             prop_assert_eq!(key(a).cmp(&key(b)), a.cmp(&b));
-            prop_assert_eq!(index_of(&key(a)), Some(a.2));
+            prop_assert_eq!(entry_of(&key(a)), Some((group(a.0, a.1), a.2)));
         }
 
         #[test]

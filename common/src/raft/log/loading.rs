@@ -25,7 +25,6 @@ use super::metrics::Metrics;
 use super::queue::Queue;
 use super::records::{self, Malformed};
 use super::state::State;
-use super::sweep::{Sweep, Sweeps};
 use super::{Known, OpenError, Options, Shared, format};
 
 /// An open log whose committer has not been started.
@@ -46,7 +45,6 @@ pub(super) fn open(dir: &Path, options: Options) -> Result<Opened, OpenError> {
     };
     let last = last_commit(&database).map_err(|error| damaged(error.to_string()))?;
     let acknowledged = Acknowledged::open(dir, last)?;
-    let sweeps = unfinished_sweeps(&database).map_err(|error| damaged(error.to_string()))?;
     let queue = Arc::new(Queue::default());
     let runtime = Handle::try_current().ok();
     if let Some(runtime) = &runtime {
@@ -66,7 +64,7 @@ pub(super) fn open(dir: &Path, options: Options) -> Result<Opened, OpenError> {
         acknowledged,
         metrics: metrics.clone(),
         runtime,
-        sweeps,
+        purges: HashMap::new(),
         memtables,
         commits: Arc::clone(&commits),
         durable: last,
@@ -170,7 +168,13 @@ impl Shared {
     /// Every group that is stored. One that can't be loaded is left out: whoever asks for it learns why.
     fn load_all(&self) -> Result<HashMap<GroupId, Known>, Error> {
         let groups = groups(&self.database)?.into_iter();
-        let load = |group| Some((group, Known::Stored(self.load(group).ok()??)));
+        let load = |group| {
+            let state = self.load(group).ok()??;
+            if let Some(purged) = state.purged {
+                self.database.forget(group, purged.index);
+            }
+            Some((group, Known::Stored(state)))
+        };
         Ok(groups.filter_map(load).collect())
     }
 }
@@ -209,31 +213,6 @@ fn last_commit(database: &Database) -> Result<u64, Error> {
             .map(|seal| seal.commit)
             .ok_or_else(|| Error::Failed("the seal of the last batch makes no sense".to_owned())),
     }
-}
-
-/// Sweeps that a crash or a stop interrupted.
-fn unfinished_sweeps(database: &Database) -> Result<Sweeps, Error> {
-    let mut sweeps = Vec::new();
-    for group in groups(database)? {
-        let Some(Some(purged)) = read(database, group, GroupRow::Purged, records::decode_purged)? else {
-            continue;
-        };
-        let swept = read(database, group, GroupRow::Swept, records::decode_swept)?;
-        if swept.is_some_and(|swept| swept >= purged.index) {
-            continue;
-        }
-        let mut left = database.indices(group, swept.map_or(0, |swept| swept + 1), purged.index);
-        let first = left.next().transpose()?;
-        let last = left.next_back().transpose()?.or(first);
-        let (next, last) = first.zip(last).unwrap_or((1, 0));
-        sweeps.push(Sweep {
-            group,
-            next,
-            last,
-            purged: purged.index,
-        });
-    }
-    Ok(Sweeps::new(sweeps))
 }
 
 fn read<T>(

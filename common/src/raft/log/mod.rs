@@ -71,7 +71,7 @@ use self::worker::Worker;
 /// Longest key of a local record, in bytes.
 pub const MAX_LOCAL_KEY_BYTES: usize = 256;
 
-/// Entries that one step of [`LogEngine::drop_group`] deletes.
+/// Entries that one step of [`LogEngine::drop_group`] deletes, purged ones that are still in tables among them.
 const DROP_CHUNK: usize = 1024;
 
 /// How much memory the log may use.

@@ -90,7 +90,9 @@ impl Read {
     fn step(&mut self, state: &State) -> Option<FromDisk> {
         let first = state.first.unwrap_or(u64::MAX);
         let epoch = Some(state.tenure().epoch);
-        let was_overtaken = self.next().is_some_and(|next| next < first);
+        // The database no longer vouches for what was purged since: it may have told what was there before it was rewritten.
+        let begin = self.entries.first().map(|entry| entry.log_id.index);
+        let was_overtaken = begin.is_some_and(|begin| begin < first);
         if self.epoch != epoch || was_overtaken {
             self.epoch = epoch;
             self.entries.clear();
@@ -242,5 +244,46 @@ impl Stream for EntryStream<LeaderId> {
             stream.check_leader()?;
             Ok(())
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::ids::{RangeId, ReplicaId};
+    use crate::raft::log::cache::Budget;
+    use crate::raft::log::keys::GroupId;
+    use crate::raft::types::Payload;
+
+    #[test]
+    fn what_was_purged_while_it_was_read_does_not_count() {
+        let entry = |index| Entry {
+            log_id: records::log_id(1, index),
+            payload: Payload::Blank,
+        };
+        let group = GroupId {
+            range: RangeId(1),
+            replica: ReplicaId(1),
+        };
+        let mut state = State::unborn(group, None, Arc::new(Budget::new(0, 0)));
+        let appended = state.append((1..=9).map(entry).collect()).expect("in order");
+        state.entries_stored(appended.stored);
+
+        let mut read = Read {
+            range: 0..99,
+            epoch: None,
+            entries: Vec::new(),
+            left: usize::MAX,
+            budget: usize::MAX,
+        };
+        assert_eq!(read.step(&state), Some((1, 9)));
+        (1..=9).for_each(|index| read.push(entry(index)));
+        state.purge(records::log_id(1, 4));
+        assert_eq!(read.step(&state), Some((5, 9)));
+        (5..=9).for_each(|index| read.push(entry(index)));
+        assert_eq!(read.step(&state), None);
+        assert_eq!(read.entries.len(), 5);
     }
 }

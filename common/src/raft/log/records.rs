@@ -6,7 +6,6 @@
 //! |---|---|
 //! | vote | u64 term, u64 replica voted for, u8 committed |
 //! | purged | u8 whether anything is, then u64 term, u64 index |
-//! | swept | u64 index |
 //! | leaders | for each, u64 term and u64 index of its first entry |
 //! | entry | u8 kind, u64 term, then nothing (blank), the command, or the membership |
 //! | membership | u32 configurations, each a u32 count and the u64 voters; u32 nodes, each u64 replica, u64 store |
@@ -82,22 +81,6 @@ pub fn decode_purged(row: &[u8]) -> Result<Option<LogId>, Malformed> {
     };
     fields.end()?;
     Ok(purged)
-}
-
-/// Encodes how far was swept.
-pub fn encode_swept(index: u64) -> Vec<u8> {
-    let mut row = Vec::with_capacity(9);
-    row.put_u8(VERSION);
-    row.put_u64(index);
-    row
-}
-
-/// Decodes how far was swept.
-pub fn decode_swept(row: &[u8]) -> Result<u64, Malformed> {
-    let mut fields = Fields::of(row)?;
-    let index = fields.u64()?;
-    fields.end()?;
-    Ok(index)
 }
 
 /// Encodes the first entries of leaders.

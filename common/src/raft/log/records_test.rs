@@ -61,7 +61,6 @@ proptest! {
         let purged = Some(log_id(term, index));
         prop_assert_eq!(decode_purged(&encode_purged(purged)), Ok(purged));
         prop_assert_eq!(decode_purged(&encode_purged(None)), Ok(None));
-        prop_assert_eq!(decode_swept(&encode_swept(index)), Ok(index));
         let leaders = [log_id(term, index), log_id(index, term)];
         prop_assert_eq!(decode_leaders(&encode_leaders(&leaders)), Ok(leaders.to_vec()));
     }
@@ -81,14 +80,12 @@ proptest! {
     fn a_shorter_record_is_refused(vote in votes(), term: u64, index: u64, cut in 0..17_usize) {
         prop_assert!(decode_vote(&encode_vote(&vote)[..cut]).is_err());
         prop_assert!(decode_purged(&encode_purged(Some(log_id(term, index)))[..cut]).is_err());
-        prop_assert!(decode_swept(&encode_swept(index)[..cut / 2]).is_err());
     }
 
     #[test]
     fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..120)) {
         let _ = decode_vote(&bytes);
         let _ = decode_purged(&bytes);
-        let _ = decode_swept(&bytes);
         let _ = decode_leaders(&bytes);
         let _ = decode_entry(1, &Bytes::from(bytes));
     }
@@ -96,9 +93,9 @@ proptest! {
 
 #[test]
 fn another_version_is_refused() {
-    let mut row = encode_swept(7);
+    let mut row = encode_purged(None);
     row[0] = 2;
-    assert_eq!(decode_swept(&row), Err(Malformed("a record of unknown version")));
+    assert_eq!(decode_purged(&row), Err(Malformed("a record of unknown version")));
 }
 
 /// The bytes are a promise to data directories that already exist.

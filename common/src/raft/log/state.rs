@@ -17,7 +17,6 @@ use super::error::Error;
 use super::keys::{self, ENTRY_KEY_BYTES, GroupId, GroupRow};
 use super::leaders::Leaders;
 use super::records::{self, ENTRY_HEADER_BYTES};
-use super::sweep::Sweep;
 
 /// A group's log.
 #[derive(Debug)]
@@ -60,13 +59,6 @@ pub(super) struct Appended {
 pub(super) struct Stored {
     epoch: u64,
     next: u64,
-}
-
-/// Rows of a purge, and the entries to be deleted behind it.
-#[derive(Debug)]
-pub(super) struct Purged {
-    pub(super) rows: Vec<Row>,
-    pub(super) sweep: Sweep,
 }
 
 impl State {
@@ -240,15 +232,11 @@ impl State {
             .collect()
     }
 
-    /// Removes the entries up to `upto`, inclusive, whether there are that many or not. None when that was done before.
-    pub(super) fn purge(&mut self, upto: LogId) -> Option<Purged> {
+    /// Removes the entries up to `upto`, inclusive, whether there are that many or not. No row when that was done before.
+    pub(super) fn purge(&mut self, upto: LogId) -> Option<Row> {
         if self.purged.is_some_and(|purged| purged.index >= upto.index) {
             return None;
         }
-        let (next, last) = match self.first {
-            Some(first) => (first, upto.index.min(self.end() - 1)),
-            None => (1, 0),
-        };
         self.purged = Some(upto);
         if self.end() > upto.index.saturating_add(1) {
             self.first = self.first.map(|first| first.max(upto.index + 1));
@@ -259,26 +247,18 @@ impl State {
         self.cache.purge_to(upto.index);
         self.stored = self.stored.max(upto.index.saturating_add(1));
         self.is_born = true;
-        let row = Row::raft(
-            &keys::group_row(self.group, GroupRow::Purged),
-            Some(records::encode_purged(self.purged)),
-        );
-        Some(Purged {
-            rows: vec![row],
-            sweep: Sweep {
-                group: self.group,
-                next,
-                last,
-                purged: upto.index,
-            },
-        })
+        Some(self.purged_row())
     }
 
     /// The row with which a group enters the database, in the same batch as whatever is stored first: where it begins.
     fn birth(&mut self) -> Option<Row> {
         let is_first = !std::mem::replace(&mut self.is_born, true);
+        is_first.then(|| self.purged_row())
+    }
+
+    fn purged_row(&self) -> Row {
         let key = keys::group_row(self.group, GroupRow::Purged);
-        is_first.then(|| Row::raft(&key, Some(records::encode_purged(self.purged))))
+        Row::raft(&key, Some(records::encode_purged(self.purged)))
     }
 }
 

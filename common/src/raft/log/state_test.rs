@@ -145,14 +145,10 @@ fn an_append_from_before_a_truncation_does_not_count_as_stored() {
 }
 
 #[test]
-fn a_purge_moves_the_bounds_at_once_and_sweeps_behind() {
+fn a_purge_is_one_row_however_many_entries_go() {
     let mut state = ten();
     let purged = state.purge(id(1, 4)).expect("something to purge");
-    assert_eq!(told(&purged.rows), ["row 2"]);
-    assert_eq!(
-        (purged.sweep.next, purged.sweep.last, purged.sweep.purged),
-        (1, 4, 4)
-    );
+    assert_eq!(told(&[purged]), ["row 2"]);
     assert_eq!(
         (state.first, state.purged, state.last),
         (Some(5), Some(id(1, 4)), Some(id(1, 10)))
@@ -165,24 +161,19 @@ fn a_purge_moves_the_bounds_at_once_and_sweeps_behind() {
 #[test]
 fn a_purge_beyond_the_end_leaves_an_empty_log_there() {
     let mut state = ten();
-    let purged = state.purge(id(3, 500)).expect("something to purge");
-    assert_eq!(
-        (purged.sweep.next, purged.sweep.last, purged.sweep.purged),
-        (1, 10, 500)
-    );
+    assert!(state.purge(id(3, 500)).is_some());
     assert_eq!((state.first, state.last), (None, Some(id(3, 500))));
     assert!(state.append(vec![entry(3, 11)]).is_err());
     let appended = state.append(vec![entry(3, 501)]).expect("in order");
     assert_eq!(told(&appended.rows), ["put 501", "row 5"]);
-    let again = state.purge(id(3, 501)).expect("something to purge").sweep;
-    assert_eq!((again.next, again.last), (501, 501));
+    assert!(state.purge(id(3, 501)).is_some());
+    assert_eq!((state.first, state.last), (None, Some(id(3, 501))));
 }
 
 #[test]
-fn purging_an_empty_log_has_nothing_to_sweep() {
+fn a_purge_tells_where_an_empty_log_begins() {
     let mut state = State::unborn(GROUP, None, budget());
-    let sweep = state.purge(id(1, 9)).expect("something to purge").sweep;
-    assert!(sweep.next > sweep.last);
+    assert!(state.purge(id(1, 9)).is_some());
     assert_eq!(
         told(&state.append(vec![entry(1, 10)]).expect("in order").rows),
         ["put 10", "row 5"],

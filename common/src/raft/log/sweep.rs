@@ -1,82 +1,73 @@
-//! Deletes purged entries a few at a time.
+//! Has purged entries swept out without a write for each.
 //!
-//! A purge takes effect with one row, the group's new bounds. The entries below are deleted behind it, in chunks that ride
-//! along with other batches, and each chunk says in the same batch how far it came, so that an interrupted sweep goes on
-//! where it was.
+//! A purge takes effect with one row, the group's new bounds. Nobody deletes the entries below: once that row is on disk, whoever writes a
+//! memtable out or merges tables leaves them out. What may come back is an entry that was written over, below the bounds, where nobody reads.
+//!
+//! Tombstones are not left out, and no start reads a journal again for what was (see the committer's `seal`). So what reads as absent stays
+//! absent, [`LogEngine::drop_group`](super::LogEngine::drop_group) deletes the rest, and a group that begins anew under the same ids meets
+//! nothing of the old one.
 
-use std::collections::VecDeque;
+use std::collections::HashMap;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 
-use super::database::Row;
-use super::keys::{self, GroupId, GroupRow};
-use super::records;
+use fjall::compaction::filter::{
+    CompactionFilter, CompactionFilterResult, Context, Factory, ItemAccessor, Verdict,
+};
+use parking_lot::RwLock;
 
-/// Entries of one group that are to be deleted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Sweep {
-    pub(super) group: GroupId,
-    /// First and last index, inclusive; an empty range only records the end.
-    pub(super) next: u64,
-    pub(super) last: u64,
-    /// What the group's purge covers: no entry up to here is left once the sweep is over.
-    pub(super) purged: u64,
-}
+use super::keys::{self, GroupId};
 
-/// What a write asks of the sweeps.
+/// What a write asks of the sweep.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum SweepOrder {
-    /// Begin or extend one.
-    Begin(Sweep),
-    /// The group is being dropped: forget its sweep.
+    /// The group's entries up to this index, inclusive, are purged by the same write.
+    Purged(GroupId, u64),
+    /// The group is being dropped: nothing of it is to be swept out any more.
     Cancel(GroupId),
 }
 
-/// The sweeps under way, one a group unless its log has had a gap, which a snapshot leaves.
-#[derive(Debug, Default)]
-pub(super) struct Sweeps {
-    pending: VecDeque<Sweep>,
+/// Which entries nobody will read again: for each group, those up to an index, inclusive. Clones share it. That a panic elsewhere does no harm
+/// to it is what lsm-tree wants to be told.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Garbage(Arc<AssertUnwindSafe<RwLock<HashMap<GroupId, u64>>>>);
+
+impl Garbage {
+    pub(super) fn add(&self, group: GroupId, last: u64) {
+        self.0.write().insert(group, last);
+    }
+
+    pub(super) fn remove(&self, group: GroupId) {
+        self.0.write().remove(&group);
+    }
 }
 
-impl Sweeps {
-    pub(super) fn new(pending: Vec<Sweep>) -> Self {
-        Self {
-            pending: pending.into(),
-        }
+/// For memtables that are written out.
+impl Factory for Garbage {
+    fn name(&self) -> &str {
+        "purged entries"
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.pending.is_empty()
+    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
+        Box::new(self.clone())
     }
 
-    pub(super) fn obey(&mut self, order: SweepOrder) {
-        match order {
-            SweepOrder::Cancel(group) => self.pending.retain(|sweep| sweep.group != group),
-            SweepOrder::Begin(new) => match self.pending.iter_mut().rfind(|sweep| sweep.group == new.group) {
-                Some(sweep) if new.next == sweep.last.saturating_add(1) => {
-                    sweep.last = new.last;
-                    sweep.purged = new.purged;
-                }
-                _ => self.pending.push_back(new),
-            },
-        }
-    }
-
-    /// Adds the rows of the next chunk: at most `max` deletions, and how far they came.
-    pub(super) fn advance(&mut self, max: u64, rows: &mut Vec<Row>) {
-        let Some(sweep) = self.pending.front_mut() else {
-            return;
+    fn forgets(&self, key: &[u8]) -> bool {
+        let Some((group, index)) = keys::entry_of(key) else {
+            return false;
         };
-        let group = sweep.group;
-        let end = sweep.next.saturating_add(max).min(sweep.last.saturating_add(1));
-        rows.extend((sweep.next..end).map(|index| Row::no_entry(group, index)));
-        let swept = if end > sweep.last { sweep.purged } else { end - 1 };
-        rows.push(Row::raft(
-            &keys::group_row(group, GroupRow::Swept),
-            Some(records::encode_swept(swept)),
-        ));
-        sweep.next = end;
-        if end > sweep.last {
-            self.pending.pop_front();
-        }
+        self.0.read().get(&group).is_some_and(|last| index <= *last)
+    }
+}
+
+/// For tables that are merged.
+impl CompactionFilter for Garbage {
+    fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
+        Ok(if self.forgets(item.key()) {
+            Verdict::Destroy
+        } else {
+            Verdict::Keep
+        })
     }
 }
 
@@ -85,75 +76,19 @@ mod tests {
     use super::*;
     use crate::ids::{RangeId, ReplicaId};
 
-    fn group(replica: u64) -> GroupId {
-        GroupId {
+    #[test]
+    fn entries_up_to_an_index_are_garbage_until_the_group_is_dropped() {
+        let group = |replica| GroupId {
             range: RangeId(1),
             replica: ReplicaId(replica),
-        }
-    }
-
-    fn sweep(replica: u64, next: u64, last: u64, purged: u64) -> Sweep {
-        Sweep {
-            group: group(replica),
-            next,
-            last,
-            purged,
-        }
-    }
-
-    /// Indices deleted and the position noted by one chunk.
-    fn chunk(sweeps: &mut Sweeps, max: u64) -> (Vec<u64>, u64) {
-        let mut rows = Vec::new();
-        sweeps.advance(max, &mut rows);
-        let position = rows.pop().and_then(|row| row.value).expect("a position");
-        let indices = rows
-            .iter()
-            .map(|row| keys::index_of(&row.key).expect("an entry"))
-            .collect();
-        (indices, records::decode_swept(&position).expect("a position"))
-    }
-
-    #[test]
-    fn goes_in_chunks_and_notes_its_position() {
-        let mut sweeps = Sweeps::new(vec![sweep(1, 4, 8, 20)]);
-        assert_eq!(chunk(&mut sweeps, 3), (vec![4, 5, 6], 6));
-        assert_eq!(chunk(&mut sweeps, 3), (vec![7, 8], 20));
-        assert!(sweeps.is_empty());
-    }
-
-    #[test]
-    fn an_empty_range_only_notes_the_position() {
-        let mut sweeps = Sweeps::new(vec![sweep(1, 5, 4, 9)]);
-        assert_eq!(chunk(&mut sweeps, 3), (vec![], 9));
-        assert!(sweeps.is_empty());
-    }
-
-    #[test]
-    fn a_later_purge_extends_the_sweep() {
-        let mut sweeps = Sweeps::default();
-        sweeps.obey(SweepOrder::Begin(sweep(1, 0, 5, 5)));
-        sweeps.obey(SweepOrder::Begin(sweep(2, 0, 1, 1)));
-        chunk(&mut sweeps, 2);
-        sweeps.obey(SweepOrder::Begin(sweep(1, 6, 7, 7)));
-        assert_eq!(chunk(&mut sweeps, 9), (vec![2, 3, 4, 5, 6, 7], 7));
-        assert_eq!(chunk(&mut sweeps, 9), (vec![0, 1], 1));
-        assert!(sweeps.is_empty());
-    }
-
-    #[test]
-    fn a_gap_is_not_swept() {
-        let mut sweeps = Sweeps::default();
-        sweeps.obey(SweepOrder::Begin(sweep(1, 0, 1, 1_000_000)));
-        sweeps.obey(SweepOrder::Begin(sweep(1, 1_000_001, 1_000_002, 1_000_002)));
-        assert_eq!(chunk(&mut sweeps, 9), (vec![0, 1], 1_000_000));
-        assert_eq!(chunk(&mut sweeps, 9), (vec![1_000_001, 1_000_002], 1_000_002));
-        assert!(sweeps.is_empty());
-    }
-
-    #[test]
-    fn a_dropped_group_is_not_swept() {
-        let mut sweeps = Sweeps::new(vec![sweep(1, 0, 5, 5), sweep(2, 0, 5, 5)]);
-        sweeps.obey(SweepOrder::Cancel(group(1)));
-        assert_eq!(sweeps.pending, [sweep(2, 0, 5, 5)]);
+        };
+        let garbage = Garbage::default();
+        garbage.add(group(1), 4);
+        garbage.add(group(1), 7);
+        let forgotten = |replica, index| garbage.forgets(&keys::entry(group(replica), index));
+        assert!(forgotten(1, 0) && forgotten(1, 7) && !forgotten(1, 8) && !forgotten(2, 7));
+        assert!(!garbage.forgets(keys::PULSE));
+        garbage.remove(group(1));
+        assert!(!forgotten(1, 0));
     }
 }

@@ -2,7 +2,7 @@
 
 mod reading;
 
-use std::ops::RangeBounds;
+use std::ops::{RangeBounds, RangeInclusive};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -176,6 +176,15 @@ impl Keyspace {
         }
     }
 
+    /// Has a simulated disk lose rows as one does whose tables were written anew without them: at once, and for good. Fjall itself asks its
+    /// compaction filter.
+    pub fn forget<K: AsRef<[u8]>>(&self, rows: &RangeInclusive<K>) {
+        if let Self::Simulated(volume, name) = self {
+            let (first, last) = (rows.start().as_ref(), rows.end().as_ref());
+            volume.lock().forget(name, first, last);
+        }
+    }
+
     /// Tables on disk.
     pub fn table_count(&self) -> usize {
         self.fjalls(fjall::Keyspace::table_count)
@@ -252,6 +261,15 @@ impl OwnedWriteBatch {
         match self {
             Self::Real(batch) => Self::Real(batch.durability(mode)),
             Self::Simulated(volume, changes, _) => Self::Simulated(volume, changes, mode),
+        }
+    }
+
+    /// Has rows take the place of versions that nobody reads; see fjall's. A simulated disk has one version of each.
+    #[must_use]
+    pub fn over_unread(self) -> Self {
+        match self {
+            Self::Real(batch) => Self::Real(batch.over_unread()),
+            Self::Simulated(..) => self,
         }
     }
 

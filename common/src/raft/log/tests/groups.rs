@@ -1,4 +1,4 @@
-//! What groups, purges, truncations and local records do, across restarts.
+//! What groups, truncations and local records do, across restarts.
 
 use std::collections::BTreeSet;
 
@@ -6,33 +6,9 @@ use openraft::storage::RaftLogStorage;
 
 use super::*;
 use crate::raft::log::database::Row;
-use crate::raft::log::keys::{self, GroupId, GroupRow};
+use crate::raft::log::keys::{self, GroupRow};
 use crate::raft::log::{Error, LocalWrite, LogBounds, MAX_LOCAL_KEY_BYTES};
 use crate::raft::types::Vote;
-
-/// Indices that the database itself has for a group, purged or not.
-fn on_disk(engine: &LogEngine, n: u64) -> Vec<u64> {
-    let id = GroupId {
-        range: RangeId(n),
-        replica: ReplicaId(n + 1000),
-    };
-    engine
-        .shared
-        .database
-        .indices(id, 0, u64::MAX)
-        .collect::<Result<_, _>>()
-        .expect("readable")
-}
-
-/// Waits until a group's purged entries are gone from the database, one batch after the other.
-async fn until_swept(engine: &LogEngine, n: u64, expected: &[u64]) {
-    while on_disk(engine, n) != expected {
-        engine
-            .local_commit(vec![LocalWrite::Delete(Bytes::from_static(b"turn"))])
-            .await
-            .expect("committed");
-    }
-}
 
 #[tokio::test]
 async fn the_end_of_a_log_of_any_length_is_found_again() {
@@ -145,76 +121,6 @@ async fn many_groups_share_an_fsync() {
     for n in 0..64 {
         assert_eq!(read(&group(&engine, n), 0..99).await, span(1, 0..=19));
     }
-}
-
-#[tokio::test]
-async fn purged_entries_disappear_from_the_disk() {
-    let dir = directory();
-    let engine = open(dir.path());
-    let mut log = group(&engine, 1);
-    append_range(&mut log, 1, 0..=999).await;
-    log.purge(id(1, 899)).await.expect("purged");
-    assert_eq!(bounds(&log).await, (Some(id(1, 899)), Some(id(1, 999))));
-    assert_eq!(read(&log, 0..9999).await, span(1, 900..=999));
-    until_swept(&engine, 1, &(900..=999).collect::<Vec<_>>()).await;
-    assert_eq!(read(&log, 0..9999).await, span(1, 900..=999));
-}
-
-#[tokio::test]
-async fn an_interrupted_sweep_goes_on_when_the_log_opens() {
-    let dir = directory();
-    let engine = open(dir.path());
-    let mut log = group(&engine, 1);
-    append_range(&mut log, 1, 0..=999).await;
-    // What a crash leaves when it comes after the bounds and the first chunk.
-    let group = GroupId {
-        range: RangeId(1),
-        replica: ReplicaId(1001),
-    };
-    let mut rows: Vec<_> = (0..=300).map(|index| Row::no_entry(group, index)).collect();
-    rows.push(Row::raft(
-        &keys::group_row(group, GroupRow::Purged),
-        Some(records::encode_purged(Some(id(1, 600)))),
-    ));
-    rows.push(Row::raft(
-        &keys::group_row(group, GroupRow::Swept),
-        Some(records::encode_swept(300)),
-    ));
-    engine.shared.write(rows, true, None).await.expect("written");
-    drop((log, engine));
-
-    let engine = open(dir.path());
-    let log = super::group(&engine, 1);
-    assert_eq!(bounds(&log).await, (Some(id(1, 600)), Some(id(1, 999))));
-    assert_eq!(read(&log, 0..9999).await, span(1, 601..=999));
-    until_swept(&engine, 1, &(601..=999).collect::<Vec<_>>()).await;
-    drop((log, engine));
-
-    let engine = open(dir.path());
-    assert_eq!(
-        bounds(&super::group(&engine, 1)).await,
-        (Some(id(1, 600)), Some(id(1, 999)))
-    );
-}
-
-#[tokio::test]
-async fn a_purge_beyond_the_log_survives_a_restart() {
-    let dir = directory();
-    let engine = open(dir.path());
-    let mut log = group(&engine, 1);
-    append_range(&mut log, 1, 0..=9).await;
-    log.purge(id(4, 1_000_000)).await.expect("purged");
-    append_range(&mut log, 4, 1_000_001..=1_000_003).await;
-    drop((log, engine));
-
-    let engine = open(dir.path());
-    let log = group(&engine, 1);
-    assert_eq!(
-        bounds(&log).await,
-        (Some(id(4, 1_000_000)), Some(id(4, 1_000_003)))
-    );
-    assert_eq!(read(&log, 0..u64::MAX).await, span(4, 1_000_001..=1_000_003));
-    until_swept(&engine, 1, &[1_000_001, 1_000_002, 1_000_003]).await;
 }
 
 #[tokio::test]
@@ -394,7 +300,7 @@ async fn a_dropped_groups_handles_fail() {
     assert_eq!(
         engine.groups().expect("listed"),
         [],
-        "no sweep may bring a row back"
+        "no purge may bring a row back"
     );
 }
 

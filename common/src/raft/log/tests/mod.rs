@@ -4,6 +4,7 @@ mod damage;
 mod durability;
 mod failure;
 mod groups;
+mod purging;
 mod reading;
 mod suite;
 
@@ -17,7 +18,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use tempfile::TempDir;
 
-use super::{GroupLog, LogEngine, OpenError, Options, records};
+use super::{GroupId, GroupLog, LogEngine, OpenError, Options, records};
 use crate::ids::{RangeId, ReplicaId};
 use crate::raft::types::{Command, Entry, LogId, Payload, TypeConfig};
 
@@ -106,6 +107,20 @@ async fn bounds(log: &GroupLog) -> (Option<LogId>, Option<LogId>) {
 
 fn span(term: u64, indices: RangeInclusive<u64>) -> Vec<(u64, u64)> {
     indices.map(|index| (term, index)).collect()
+}
+
+/// Indices that the database itself has for a group, purged or not.
+fn on_disk(engine: &LogEngine, n: u64) -> Vec<u64> {
+    let id = GroupId {
+        range: RangeId(n),
+        replica: ReplicaId(n + 1000),
+    };
+    engine
+        .shared
+        .database
+        .indices(id, 0, u64::MAX)
+        .collect::<Result<_, _>>()
+        .expect("readable")
 }
 
 /// What the disk would hold if the process died now: a copy of its directory. The note of what was acknowledged goes

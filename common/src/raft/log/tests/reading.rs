@@ -94,13 +94,14 @@ async fn a_stream_ends_when_the_leader_changes() {
 }
 
 /// Nothing is cached once it is stored, so that every read goes to the disk, where tails are being rewritten and heads
-/// deleted. Each read must still see one log: consecutive, and every entry as it was appended.
+/// left out of tables. Each read must still see one log: consecutive, and every entry as it was appended.
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn reads_see_one_log_while_it_is_truncated_and_purged() {
     let dir = directory();
     let options = Options {
         group_cache_bytes: 0,
         total_cache_bytes: 0,
+        memtable_bytes: 32 << 10,
         ..Options::default()
     };
     let engine = LogEngine::open(dir.path(), options).expect("opened");
