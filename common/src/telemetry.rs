@@ -5,24 +5,25 @@ use std::io::IsTerminal;
 use std::panic::{self, PanicHookInfo};
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
 
 use bytes::Bytes;
-use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::time::SystemTime;
 
 use self::lines::LINES;
+use self::recorder::Recorder;
 use self::texts::Texts;
 use crate::clock;
 
+mod buckets;
 pub mod catalogue;
 pub mod disk;
 pub mod exposition;
 mod lines;
 mod peers;
+mod recorder;
 mod texts;
 
 pub use peers::peer_label;
@@ -45,36 +46,9 @@ pub enum Error {
     #[error("logging: {0}")]
     Logs(#[from] Box<dyn std::error::Error + Send + Sync>),
     /// The metrics recorder was set up before.
-    #[error("metrics: {0}")]
-    Metrics(#[from] metrics_exporter_prometheus::BuildError),
+    #[error("metrics: a recorder was set up before")]
+    Metrics,
 }
-
-/// Upper bounds of the buckets of every `_seconds` histogram: 0.1 ms to 10 s in 16 steps.
-pub const SECONDS_BUCKETS: [f64; 16] = [
-    0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.0, 3.2,
-    10.0,
-];
-
-/// Upper bounds of the buckets of every histogram that counts things.
-const COUNT_BUCKETS: [f64; 12] = [
-    1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 1024.0, 4096.0, 16384.0,
-];
-
-/// Upper bounds of the buckets of every histogram that measures bytes.
-const BYTES_BUCKETS: [f64; 12] = [
-    256.0,
-    1024.0,
-    4096.0,
-    16384.0,
-    65536.0,
-    262_144.0,
-    1_048_576.0,
-    4_194_304.0,
-    16_777_216.0,
-    67_108_864.0,
-    268_435_456.0,
-    1_073_741_824.0,
-];
 
 /// What is logged unless someone asks for something else.
 ///
@@ -86,17 +60,6 @@ const BYTES_BUCKETS: [f64; 12] = [
 /// do, and what does fail a group is reported by its store.
 const QUIET: &str = "info,audit=info,openraft=error,openraft::raft=off,openraft::core::heartbeat::worker=off,\
                      fjall=warn,lsm_tree=warn";
-
-/// Upper bounds of the buckets of what takes seconds to minutes: operators and snapshots.
-const LONG_BUCKETS: [f64; 12] = [
-    0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3_600.0,
-];
-
-/// What takes that long.
-const LONG: [&str; 2] = [
-    "holdfast_placement_operator_duration_seconds",
-    "holdfast_raft_snapshot_duration_seconds",
-];
 
 /// Says, where nobody can overlook it, that this process was told to do without encryption and authentication. To be called
 /// once metrics are recorded.
@@ -157,7 +120,7 @@ fn tell_panic(panic: &PanicHookInfo<'_>) {
 /// Renders every metric of the process; cheap to clone.
 #[derive(Clone)]
 pub struct Metrics {
-    handle: PrometheusHandle,
+    recorder: Arc<Recorder>,
     process: Arc<metrics_process::Collector>,
     clock: metrics::Gauge,
     texts: Arc<Mutex<Texts>>,
@@ -166,14 +129,8 @@ pub struct Metrics {
 impl Metrics {
     /// Installs the recorder, and describes the build under the name of the process's role.
     pub fn install(role: &'static str) -> Result<Self, Error> {
-        let mut builder = PrometheusBuilder::new()
-            .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &SECONDS_BUCKETS)?
-            .set_buckets_for_metric(Matcher::Suffix("_entries".into()), &COUNT_BUCKETS)?
-            .set_buckets_for_metric(Matcher::Suffix("_bytes".into()), &BYTES_BUCKETS)?;
-        for name in LONG {
-            builder = builder.set_buckets_for_metric(Matcher::Full(name.into()), &LONG_BUCKETS)?;
-        }
-        let handle = builder.install_recorder()?;
+        let recorder = Arc::new(Recorder::new());
+        metrics::set_global_recorder(recorder.clone()).map_err(|_| Error::Metrics)?;
         catalogue::describe(catalogue::EVERY_PROCESS);
         catalogue::begin_at_zero();
         let commit = option_env!("HOLDFAST_COMMIT").unwrap_or("unknown");
@@ -181,20 +138,11 @@ impl Metrics {
         let process = metrics_process::Collector::default();
         catalogue::describe(catalogue::OF_THE_PROCESS);
         Ok(Self {
-            handle,
+            recorder,
             process: Arc::new(process),
             clock: metrics::gauge!("holdfast_wall_clock_seconds"),
             texts: Arc::default(),
         })
-    }
-
-    /// Folds what histograms have gathered, every few seconds, for as long as the future is polled; without it they grow.
-    pub async fn upkeep(self) {
-        let mut ticks = clock::every(Duration::from_secs(5));
-        loop {
-            ticks.tick().await;
-            self.handle.run_upkeep();
-        }
     }
 
     /// Prometheus' text exposition of everything, as it was a quarter of a second ago at most (longer while clients are slow to read earlier
@@ -203,7 +151,7 @@ impl Metrics {
         self.texts.lock().share(clock::now(), || {
             self.clock.set(clock::wall_ms() as f64 / 1_000.0);
             self.process.collect();
-            self.handle.render()
+            self.recorder.render()
         })
     }
 }
@@ -240,8 +188,6 @@ mod tests {
 
     #[test]
     fn buckets_are_histograms_in_order() {
-        assert!(SECONDS_BUCKETS.is_sorted() && COUNT_BUCKETS.is_sorted() && BYTES_BUCKETS.is_sorted());
-        assert!(LONG_BUCKETS.is_sorted());
         let metrics = Metrics::install("test").unwrap();
         metrics::histogram!("holdfast_example_seconds").record(0.003);
         let text = String::from_utf8(metrics.render().into()).expect("text");
