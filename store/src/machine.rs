@@ -30,7 +30,7 @@ use crate::expiry;
 use crate::feed::Kept;
 use crate::keys;
 use crate::metrics;
-use crate::row::{self, RangeRow};
+use crate::row::{self, EncodedMembership, RangeRow};
 use crate::sessions::Sessions;
 use crate::shared::{RangeView, SharedRange};
 use crate::snapshot::{self, SnapshotTaker};
@@ -140,7 +140,7 @@ pub struct RangeMachine {
     /// None until the replica has had its first snapshot.
     state: Option<RangeState>,
     applied: Option<LogId>,
-    membership: StoredMembership,
+    membership: EncodedMembership,
 }
 
 /// A range's state, from its row and from those that remember writes.
@@ -193,7 +193,7 @@ impl RangeMachine {
             shared: SharedRange::default(),
             state: None,
             applied: None,
-            membership: StoredMembership::default(),
+            membership: StoredMembership::default().into(),
         };
         machine.engine.persist().await?;
         let view = machine.engine.view().await?;
@@ -224,7 +224,7 @@ impl RangeMachine {
             });
         }
         self.applied = row.applied;
-        self.membership = row.membership.clone();
+        self.membership = row.membership.clone().into();
         let state = rebuild(view, range, row, self.identity.store)?;
         self.shared.set(RangeView::of(&state, self.applied));
         self.state = Some(state);
@@ -356,7 +356,7 @@ impl RangeMachine {
         descriptor.replicas = row::replicas(&membership);
         descriptor.epoch.membership = log_id.index;
         state.descriptor = Arc::new(descriptor);
-        self.membership = StoredMembership::new(Some(log_id), membership);
+        self.membership = StoredMembership::new(Some(log_id), membership).into();
         self.finish(log_id, Batch::with_capacity(1))?;
         failpoint::reached(Step::MembersApplied);
         self.host.changed(self.identity.range);
@@ -426,7 +426,7 @@ impl RangeMachine {
 
     fn row_at(&self, log_id: LogId) -> io::Result<Bytes> {
         let state = self.state.as_ref().ok_or_else(|| uninitialised(self.identity))?;
-        Ok(row::encode(state, Some(log_id), &self.membership))
+        Ok(row::encode_under(state, Some(log_id), &self.membership))
     }
 
     fn publish(&mut self, log_id: LogId) {
@@ -442,7 +442,7 @@ impl RaftStateMachine<TypeConfig> for RangeMachine {
     type SnapshotBuilder = SnapshotTaker;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        Ok((self.applied, self.membership.clone()))
+        Ok((self.applied, self.membership.stored().clone()))
     }
 
     async fn apply<Entries>(&mut self, mut entries: Entries) -> Result<(), io::Error>

@@ -262,7 +262,7 @@ async fn entries_move_the_range_and_a_restart_finds_it_there() {
     let shared = machine.shared();
     assert_eq!(
         shared.descriptor().unwrap().replicas,
-        row::replicas(machine.membership.membership())
+        row::replicas(machine.membership.stored().membership())
     );
     apply_all(
         &mut machine,

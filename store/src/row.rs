@@ -77,12 +77,38 @@ pub struct RangeRow {
     pub given_up: Option<Mark>,
 }
 
+/// A membership with its part of the range's row: every entry writes that row, and hardly any changes the membership.
+#[derive(Clone, Debug, PartialEq)]
+pub struct EncodedMembership {
+    stored: StoredMembership,
+    part: Bytes,
+}
+
+impl EncodedMembership {
+    /// The membership.
+    pub fn stored(&self) -> &StoredMembership {
+        &self.stored
+    }
+}
+
+impl From<StoredMembership> for EncodedMembership {
+    fn from(stored: StoredMembership) -> Self {
+        let part = encode_membership(&stored);
+        Self { stored, part }
+    }
+}
+
 /// Encodes the row of a range that has applied `applied` and lives under `membership`.
 pub fn encode(state: &RangeState, applied: Option<LogId>, membership: &StoredMembership) -> Bytes {
+    encode_under(state, applied, &membership.clone().into())
+}
+
+/// As [`encode`], for who writes many rows under one membership.
+pub fn encode_under(state: &RangeState, applied: Option<LogId>, membership: &EncodedMembership) -> Bytes {
     let fields = Fields {
         replica: state.identity.replica,
         applied,
-        membership,
+        membership: &membership.part,
         bounds: state.descriptor.epoch.bounds,
         span: &state.descriptor.span,
         last_revision: state.last_revision,
@@ -98,7 +124,8 @@ pub fn encode(state: &RangeState, applied: Option<LogId>, membership: &StoredMem
 struct Fields<'a> {
     replica: ReplicaId,
     applied: Option<LogId>,
-    membership: &'a StoredMembership,
+    /// As [`encode_membership`] makes it.
+    membership: &'a [u8],
     bounds: u64,
     span: &'a Span,
     last_revision: Revision,
@@ -115,7 +142,7 @@ impl Fields<'_> {
         let length = FIXED_BYTES
             + start.len()
             + end.len()
-            + membership_len(self.membership)
+            + self.membership.len()
             + sessions::floors_len(floors.len())
             + self.given_up.map_or(0, |_| MARK_BYTES);
         let mut row = BytesMut::with_capacity(length);
@@ -128,7 +155,7 @@ impl Fields<'_> {
         row.put_u64_le(self.bounds);
         put_short(&mut row, start);
         put_short(&mut row, end);
-        put_membership(&mut row, self.membership);
+        row.put_slice(self.membership);
         sessions::put_floors(&mut row, floors);
         put_merge(&mut row, self.merge);
         if let Some(Mark { floor, committed }) = self.given_up {
@@ -186,10 +213,11 @@ impl RangeRow {
 
     /// Encodes it.
     pub fn encode(&self) -> Bytes {
+        let membership = encode_membership(&self.membership);
         let fields = Fields {
             replica: self.replica,
             applied: self.applied,
-            membership: &self.membership,
+            membership: &membership,
             bounds: self.bounds,
             span: &self.span,
             last_revision: self.last_revision,
@@ -314,29 +342,24 @@ fn read_merge(reader: &mut Reader) -> Result<Merge, Damage> {
     }
 }
 
-/// What [`put_membership`] writes, bytes.
-fn membership_len(stored: &StoredMembership) -> usize {
-    let configs = stored.membership().get_joint_config();
-    let configs: usize = configs.iter().map(|config| 2 + 8 * config.len()).sum();
-    LOG_ID_BYTES + 1 + configs + 2 + 16 * stored.nodes().count()
-}
-
-fn put_membership(row: &mut BytesMut, stored: &StoredMembership) {
-    put_log_id(row, stored.log_id().as_ref());
+fn encode_membership(stored: &StoredMembership) -> Bytes {
+    let mut part = BytesMut::new();
+    put_log_id(&mut part, stored.log_id().as_ref());
     let configs = stored.membership().get_joint_config();
     debug_assert!(configs.len() <= 2);
-    row.put_u8(configs.len() as u8);
+    part.put_u8(configs.len() as u8);
     for config in configs {
-        row.put_u16_le(config.len() as u16);
+        part.put_u16_le(config.len() as u16);
         for replica in config {
-            row.put_u64_le(replica.0);
+            part.put_u64_le(replica.0);
         }
     }
-    row.put_u16_le(stored.nodes().count() as u16);
+    part.put_u16_le(stored.nodes().count() as u16);
     for (replica, node) in stored.nodes() {
-        row.put_u64_le(replica.0);
-        row.put_u64_le(node.store.0);
+        part.put_u64_le(replica.0);
+        part.put_u64_le(node.store.0);
     }
+    part.freeze()
 }
 
 fn read_membership(reader: &mut Reader) -> Result<StoredMembership, Damage> {

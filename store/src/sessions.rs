@@ -13,18 +13,21 @@
 //! whole. The latter opens a door for a copy of a write that outlives its session by so much; a router's deadlines end
 //! it an hour earlier. To transactions over several ranges it stays closed ([`crate::transactions::Mark`]).
 
+mod entries;
 mod format;
+mod ordered;
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use holdfast_common::ids::SessionId;
 use holdfast_common::proto::kv::WriteOutcome;
-use smallvec::SmallVec;
 
 use crate::damage::Damage;
+use entries::Entries;
 use format::{decode_row, encode_row};
 pub(crate) use format::{floors_len, outcome_code, outcome_of, put_floors, read_floors};
+use ordered::Ordered;
 
 /// Most outcomes remembered for a range.
 pub const MAX_OUTCOMES: usize = 16_384;
@@ -36,10 +39,8 @@ pub const SESSION_IDLE_MS: u64 = 60 * 60 * 1000;
 /// See the module.
 #[derive(Clone, Debug, Default)]
 pub struct Sessions {
-    sessions: BTreeMap<SessionId, Session>,
-    /// The outcomes of each entry that has live ones.
-    entries: BTreeMap<u64, EntryOutcomes>,
-    outcomes: usize,
+    sessions: Ordered<SessionId, Session>,
+    entries: Entries,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -50,20 +51,14 @@ struct Session {
     since: u64,
     /// When it last wrote, milliseconds, by the range's revisions.
     used_ms: u64,
-    outcomes: BTreeMap<u64, Remembered>,
+    /// By sequence number.
+    outcomes: Ordered<u64, Remembered>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 struct Remembered {
     index: u64,
     outcome: WriteOutcome,
-}
-
-#[derive(Clone, Debug, Default)]
-struct EntryOutcomes {
-    live: usize,
-    /// In no order that matters; may name outcomes that are forgotten.
-    writes: SmallVec<[(SessionId, u64); 2]>,
 }
 
 /// What may be done with a write.
@@ -100,7 +95,7 @@ impl PartialEq for Sessions {
 impl Sessions {
     /// Whether a write of this session makes the range forget others whole: there is no room for one more.
     pub fn are_full_for(&self, session: SessionId) -> bool {
-        session.is_some() && self.sessions.len() >= MAX_SESSIONS && !self.sessions.contains_key(&session)
+        session.is_some() && self.sessions.len() >= MAX_SESSIONS && !self.sessions.contains(session)
     }
 
     /// Decides about a write of the entry at `index`. `forgotten` receives the entries that have no live outcome left.
@@ -119,29 +114,16 @@ impl Sessions {
         if write.sequence == u64::MAX {
             return Admission::Retired; // No floor could ever pass it.
         }
-        if !self.sessions.contains_key(&write.session) {
+        if self.are_full_for(write.session) {
             self.make_room_for_session(now_ms, forgotten);
-            let session = Session {
-                floor: 0,
-                since: index,
-                used_ms: now_ms,
-                outcomes: BTreeMap::new(),
-            };
-            self.sessions.insert(write.session, session);
         }
-        let Some(session) = self.sessions.get_mut(&write.session) else {
-            return Admission::New;
-        };
+        let session = self
+            .sessions
+            .get_or_insert_with(write.session, || Session::new(index, now_ms));
         session.used_ms = session.used_ms.max(now_ms);
         let floor = write.finished_below.min(write.sequence);
-        if floor > session.floor {
-            session.floor = floor;
-            self.forget_below(write.session, floor, forgotten);
-        }
-        let Some(session) = self.sessions.get(&write.session) else {
-            return Admission::New;
-        };
-        match session.outcomes.get(&write.sequence) {
+        session.finish_below(floor, &mut self.entries, forgotten);
+        match session.outcomes.get(write.sequence) {
             Some(remembered) => Admission::Repeated(remembered.outcome.clone()),
             None if write.sequence < session.floor => Admission::Retired,
             None => Admission::New,
@@ -156,106 +138,83 @@ impl Sessions {
         outcome: WriteOutcome,
         forgotten: &mut Vec<u64>,
     ) {
-        let Some(session) = self.sessions.get_mut(&write.session) else {
+        let Some(session) = self.sessions.get_mut(write.session) else {
             return;
         };
         session
             .outcomes
             .insert(write.sequence, Remembered { index, outcome });
-        let entry = self.entries.entry(index).or_default();
-        entry.live += 1;
-        entry.writes.push((write.session, write.sequence));
-        self.outcomes += 1;
-        while self.outcomes > MAX_OUTCOMES && self.forget_oldest(index, forgotten) {}
+        self.entries.add(index, write.session, write.sequence);
+        while self.entries.live() > MAX_OUTCOMES && self.forget_oldest(index, forgotten) {}
     }
 
     /// The row of the entry at `index`, if it has live outcomes.
     pub fn row(&self, index: u64) -> Option<Bytes> {
-        let entry = self.entries.get(&index)?;
-        let outcomes = entry.writes.iter().filter_map(|(id, sequence)| {
-            let remembered = self.sessions.get(id)?.outcomes.get(sequence)?;
+        let writes = self.entries.writes(index)?;
+        let outcomes = writes.iter().filter_map(|(id, sequence)| {
+            let remembered = self.sessions.get(*id)?.outcomes.get(*sequence)?;
             (remembered.index == index).then(|| (*id, *sequence, remembered.outcome.clone()))
         });
-        Some(encode_row(entry.writes.len(), outcomes))
+        Some(encode_row(writes.len(), outcomes))
     }
 
     /// Every live outcome in one row: how a range born of a split takes them over.
     pub fn whole_row(&self) -> Option<Bytes> {
         let all = self.sessions.iter().flat_map(|(id, session)| {
-            session
-                .outcomes
-                .iter()
-                .map(|(sequence, remembered)| (*id, *sequence, remembered.outcome.clone()))
+            let outcomes = session.outcomes.iter();
+            outcomes.map(move |(sequence, remembered)| (id, sequence, remembered.outcome.clone()))
         });
-        (self.outcomes > 0).then(|| encode_row(self.outcomes, all))
+        let live = self.entries.live();
+        (live > 0).then(|| encode_row(live, all))
     }
 
     /// The same sessions and outcomes, as if the entry at `index` had made them all.
     pub fn reborn(&self, index: u64) -> Self {
-        let mut reborn = self.clone();
-        reborn.entries.clear();
-        let mut entry = EntryOutcomes {
-            live: self.outcomes,
-            writes: SmallVec::with_capacity(self.outcomes),
-        };
-        for (id, session) in &mut reborn.sessions {
+        let (mut sessions, mut entries) = (self.sessions.clone(), Entries::default());
+        for (id, session) in sessions.iter_mut() {
             session.since = session.since.min(index);
-            for (sequence, remembered) in &mut session.outcomes {
+            for (sequence, remembered) in session.outcomes.iter_mut() {
                 remembered.index = index;
-                entry.writes.push((*id, *sequence));
+                entries.add(index, id, sequence);
             }
         }
-        if entry.live > 0 {
-            reborn.entries.insert(index, entry);
-        }
-        reborn
+        Self { sessions, entries }
     }
 
     /// The entries that have live outcomes: each has a row.
     pub fn entries(&self) -> impl Iterator<Item = u64> + '_ {
-        self.entries.keys().copied()
+        self.entries.iter().map(|(index, _)| index)
     }
 
     /// Takes over what another range remembers, as if the entry at `index` had made it all. What both remember of a write is one outcome,
     /// inherited from a common parent. `forgotten` receives the entries that have no live outcome left. True if sessions had to be
     /// forgotten whole.
     pub fn absorb(&mut self, other: &Self, index: u64, forgotten: &mut Vec<u64>) -> bool {
-        for (id, theirs) in &other.sessions {
-            let ours = self.sessions.entry(*id).or_insert(Session {
-                floor: 0,
-                since: index,
-                used_ms: 0,
-                outcomes: BTreeMap::new(),
-            });
+        for (id, theirs) in other.sessions.iter() {
+            let ours = self.sessions.get_or_insert_with(id, || Session::new(index, 0));
             ours.used_ms = ours.used_ms.max(theirs.used_ms);
-            let floor = ours.floor.max(theirs.floor);
-            ours.floor = floor;
-            self.forget_below(*id, floor, forgotten);
-            let Some(ours) = self.sessions.get_mut(id) else {
-                continue;
-            };
-            for (sequence, remembered) in theirs.outcomes.range(floor..) {
-                if ours.outcomes.contains_key(sequence) {
+            ours.finish_below(theirs.floor, &mut self.entries, forgotten);
+            let mut new = Vec::new();
+            for (sequence, remembered) in theirs.outcomes.iter() {
+                if sequence < ours.floor || ours.outcomes.contains(sequence) {
                     continue;
                 }
                 let outcome = remembered.outcome.clone();
-                ours.outcomes.insert(*sequence, Remembered { index, outcome });
-                let entry = self.entries.entry(index).or_default();
-                entry.live += 1;
-                entry.writes.push((*id, *sequence));
-                self.outcomes += 1;
+                new.push((sequence, Remembered { index, outcome }));
+                self.entries.add(index, id, sequence);
             }
+            ours.outcomes.append(new);
         }
         let are_too_many = self.sessions.len() > MAX_SESSIONS;
         while self.sessions.len() > MAX_SESSIONS && self.forget_idlest(forgotten) {}
-        while self.outcomes > MAX_OUTCOMES && self.forget_oldest(index, forgotten) {}
+        while self.entries.live() > MAX_OUTCOMES && self.forget_oldest(index, forgotten) {}
         are_too_many
     }
 
     /// The sessions for the range's row, ordered by id.
     pub fn floors(&self) -> impl ExactSizeIterator<Item = Floor> + '_ {
         self.sessions.iter().map(|(id, session)| Floor {
-            session: *id,
+            session: id,
             floor: session.floor,
             since: session.since,
             used_ms: session.used_ms,
@@ -275,15 +234,11 @@ impl Sessions {
             used_ms,
         } in floors
         {
-            sessions.sessions.insert(
-                session,
-                Session {
-                    floor,
-                    since,
-                    used_ms,
-                    outcomes: BTreeMap::new(),
-                },
-            );
+            let known = Session {
+                floor,
+                ..Session::new(since, used_ms)
+            };
+            sessions.sessions.insert(session, known);
         }
         for (index, row) in rows {
             sessions.load_row(index, row)?;
@@ -293,75 +248,55 @@ impl Sessions {
 
     fn load_row(&mut self, index: u64, row: Bytes) -> Result<(), Damage> {
         for (id, sequence, outcome) in decode_row(row)? {
-            let Some(session) = self.sessions.get_mut(&id) else {
+            let Some(session) = self.sessions.get_mut(id) else {
                 continue;
             };
             if sequence < session.floor || index < session.since {
                 continue;
             }
-            if session
-                .outcomes
-                .insert(sequence, Remembered { index, outcome })
-                .is_some()
-            {
-                let why = format!("session {id} has two outcomes of its write {sequence}");
-                return Err(Damage::new("outcome row", why));
+            let remembered = Remembered { index, outcome };
+            match session.outcomes.get(sequence) {
+                None => {}
+                // An entry of very many sessions forgot this one, and then had the same write of it again: its row names that twice.
+                Some(known) if *known == remembered => continue,
+                Some(_) => {
+                    let why = format!("session {id} has two outcomes of its write {sequence}");
+                    return Err(Damage::new("outcome row", why));
+                }
             }
-            let entry = self.entries.entry(index).or_default();
-            entry.live += 1;
-            entry.writes.push((id, sequence));
-            self.outcomes += 1;
+            session.outcomes.insert(sequence, remembered);
+            self.entries.add(index, id, sequence);
         }
         Ok(())
     }
 
-    fn forget_below(&mut self, id: SessionId, floor: u64, forgotten: &mut Vec<u64>) {
-        let Some(session) = self.sessions.get_mut(&id) else {
-            return;
-        };
-        while let Some(first) = session.outcomes.first_entry() {
-            if *first.key() >= floor {
-                break;
-            }
-            let index = first.remove().index;
-            self.outcomes -= 1;
-            release(&mut self.entries, index, forgotten);
-        }
-    }
-
     /// Forgets the oldest entry's outcomes, unless it is the present one. Its sessions can't repeat those writes any more.
     fn forget_oldest(&mut self, present: u64, forgotten: &mut Vec<u64>) -> bool {
-        let Some((&oldest, entry)) = self.entries.first_key_value() else {
+        let Some((oldest, writes)) = self.entries.oldest() else {
             return false;
         };
         if oldest == present {
             return false;
         }
-        for (id, sequence) in entry.writes.clone() {
-            let Some(session) = self.sessions.get_mut(&id) else {
+        for (id, sequence) in writes.clone() {
+            let Some(session) = self.sessions.get_mut(id) else {
                 continue;
             };
-            let live = session
-                .outcomes
-                .get(&sequence)
-                .is_some_and(|remembered| remembered.index == oldest);
-            if live {
-                session.floor = sequence + 1;
-                self.forget_below(id, sequence + 1, forgotten);
+            let remembered = session.outcomes.get(sequence);
+            if remembered.is_some_and(|remembered| remembered.index == oldest) {
+                session.finish_below(sequence + 1, &mut self.entries, forgotten);
             }
         }
         true
     }
 
+    /// There are too many sessions for one more.
     fn make_room_for_session(&mut self, now_ms: u64, forgotten: &mut Vec<u64>) {
-        if self.sessions.len() < MAX_SESSIONS {
-            return;
-        }
         let idle = self
             .sessions
             .iter()
             .filter(|(_, session)| session.used_ms.saturating_add(SESSION_IDLE_MS) <= now_ms);
-        let leaving: Vec<SessionId> = idle.map(|(id, _)| *id).collect();
+        let leaving: Vec<SessionId> = idle.map(|(id, _)| id).collect();
         if leaving.is_empty() {
             self.forget_idlest(forgotten);
         }
@@ -373,8 +308,7 @@ impl Sessions {
     /// Forgets the session that has been idle longest.
     fn forget_idlest(&mut self, forgotten: &mut Vec<u64>) -> bool {
         let sessions = self.sessions.iter();
-        let idlest = sessions.min_by_key(|(id, session)| (session.used_ms, **id));
-        let Some(id) = idlest.map(|(id, _)| *id) else {
+        let Some((id, _)) = sessions.min_by_key(|(id, session)| (session.used_ms, *id)) else {
             return false;
         };
         self.forget_session(id, forgotten);
@@ -382,16 +316,17 @@ impl Sessions {
     }
 
     fn forget_session(&mut self, id: SessionId, forgotten: &mut Vec<u64>) {
-        self.forget_below(id, u64::MAX, forgotten);
-        self.sessions.remove(&id);
+        if let Some(mut session) = self.sessions.remove(id) {
+            session.finish_below(u64::MAX, &mut self.entries, forgotten);
+        }
     }
 
     /// What holds of every table.
     pub fn validate(&self) -> Result<(), String> {
         let mut live: BTreeMap<u64, usize> = BTreeMap::new();
-        for (id, session) in &self.sessions {
-            for (sequence, remembered) in &session.outcomes {
-                if *sequence < session.floor || remembered.index < session.since {
+        for (id, session) in self.sessions.iter() {
+            for (sequence, remembered) in session.outcomes.iter() {
+                if sequence < session.floor || remembered.index < session.since {
                     return Err(format!(
                         "session {id}: outcome {sequence} should have been forgotten"
                     ));
@@ -399,15 +334,34 @@ impl Sessions {
                 *live.entry(remembered.index).or_default() += 1;
             }
         }
-        let counted: BTreeMap<u64, usize> = self
-            .entries
-            .iter()
-            .map(|(index, entry)| (*index, entry.live))
-            .collect();
-        if live != counted || live.values().sum::<usize>() != self.outcomes {
+        let counted: BTreeMap<u64, usize> = self.entries.iter().collect();
+        if live != counted || live.values().sum::<usize>() != self.entries.live() {
             return Err("outcomes are miscounted".into());
         }
         Ok(())
+    }
+}
+
+impl Session {
+    /// One that the entry at `since` makes known.
+    fn new(since: u64, used_ms: u64) -> Self {
+        Self {
+            floor: 0,
+            since,
+            used_ms,
+            outcomes: Ordered::default(),
+        }
+    }
+
+    /// All writes below `floor` are finished: their outcomes are forgotten.
+    fn finish_below(&mut self, floor: u64, entries: &mut Entries, forgotten: &mut Vec<u64>) {
+        if floor <= self.floor {
+            return;
+        }
+        self.floor = floor;
+        while let Some(first) = self.outcomes.pop_first_if(|sequence, _| sequence < floor) {
+            entries.release(first.index, forgotten);
+        }
     }
 }
 
@@ -420,17 +374,6 @@ pub struct WriteName {
     pub sequence: u64,
     /// Every write of the session below is finished.
     pub finished_below: u64,
-}
-
-/// One outcome of the entry at `index` is gone.
-fn release(entries: &mut BTreeMap<u64, EntryOutcomes>, index: u64, forgotten: &mut Vec<u64>) {
-    if let Some(entry) = entries.get_mut(&index) {
-        entry.live -= 1;
-        if entry.live == 0 {
-            entries.remove(&index);
-            forgotten.push(index);
-        }
-    }
 }
 
 #[cfg(test)]

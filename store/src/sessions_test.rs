@@ -141,9 +141,12 @@ fn the_oldest_outcomes_make_room_and_their_writes_are_retired() {
             .collect();
         table.entry(entry + 1, 0, &names);
     }
-    assert_eq!(table.sessions.outcomes, MAX_OUTCOMES);
+    assert_eq!(table.sessions.entries.live(), MAX_OUTCOMES);
     assert_eq!(table.entry(100, 0, &[name(8, 1, 0)]), [Admission::New]);
-    assert_eq!(table.sessions.outcomes, MAX_OUTCOMES + 1 - per_entry as usize);
+    assert_eq!(
+        table.sessions.entries.live(),
+        MAX_OUTCOMES + 1 - per_entry as usize
+    );
     assert_eq!(
         table.entry(101, 0, &[name(7, per_entry - 1, 0)]),
         [Admission::Retired]
@@ -166,6 +169,27 @@ fn the_longest_idle_session_makes_room() {
     assert!(known.contains(&1) && known.contains(&9_999) && !known.contains(&2));
     // Session 2 comes back as a stranger; its earlier outcomes must not be found on disk either.
     assert_eq!(table.entry(902, 2_002, &[name(2, 1, 0)]), [Admission::New]);
+}
+
+/// So many sessions that the first is forgotten, which then writes the same again.
+fn more_sessions_than_there_may_be() -> Vec<WriteName> {
+    let sessions = (1..=MAX_SESSIONS as u64 + 1).chain([1]);
+    sessions.map(|session| name(session, 1, 0)).collect()
+}
+
+/// The range could not be started again: its row names that write twice, on every replica.
+#[test]
+fn a_write_that_its_own_entry_forgot_and_had_again_is_remembered_once() {
+    let (mut table, names) = (Table::default(), more_sessions_than_there_may_be());
+    let admissions = table.entry(1, 0, &names);
+    assert!(admissions.iter().all(|admission| *admission == Admission::New));
+    let row = decode_row(table.rows[&1].clone()).unwrap();
+    let named = row.iter().filter(|(session, ..)| *session == SessionId(1));
+    assert_eq!(named.count(), 2);
+    assert_eq!(
+        table.reloaded().admit(name(1, 1, 0), 2, 0, &mut Vec::new()),
+        Admission::Repeated(created(1, 1))
+    );
 }
 
 #[test]
@@ -308,7 +332,7 @@ fn two_full_tables_make_one_within_its_bounds() {
     let (left, right) = (full(1), full(10_000));
     let both = absorbed(left, &right, 1_000);
     assert_eq!(both.sessions.sessions.len(), MAX_SESSIONS);
-    let kept = both.sessions.sessions.values().map(|session| session.used_ms);
+    let kept = both.sessions.floors().map(|floor| floor.used_ms);
     assert!(kept.min() >= Some(MAX_SESSIONS as u64 / 2 - 1), "the idlest went");
 }
 
@@ -319,8 +343,9 @@ fn two_outcomes_of_one_write_are_damage() {
     table.entry(1, 0, &[name(7, 1, 0)]);
     let floors: Vec<_> = table.sessions.floors().collect();
     let row = table.rows[&1].clone();
-    let twice = [row.clone(), row.slice(1..)].concat().into();
-    assert!(Sessions::rebuild(floors.clone(), [(1, twice)]).is_err());
+    let other = encode_row(1, [(SessionId(7), 1, created(1, 2))].into_iter());
+    let both = [row.clone(), other.slice(1..)].concat().into();
+    assert!(Sessions::rebuild(floors.clone(), [(1, both)]).is_err());
     assert!(Sessions::rebuild(floors.clone(), [(1, row.clone()), (2, row.clone())]).is_err());
     let mut unnumbered = row.to_vec();
     unnumbered[9..17].fill(0xff);
@@ -340,3 +365,6 @@ fn a_session_of_the_far_future_is_not_idle() {
     assert_eq!(admitted, Admission::New);
     assert_eq!(sessions.floors().len(), MAX_SESSIONS);
 }
+
+#[path = "sessions/model_test.rs"]
+mod model;

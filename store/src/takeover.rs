@@ -77,7 +77,7 @@ pub(crate) async fn give_way(
     let row = engine.view().await?.get(&keys::range_row(range))?;
     let row = RangeRow::decode(row.ok_or_else(|| no_data(range))?)?;
     ledger.begin_takeover(range, row.replica).await?;
-    failpoint::reached(Step::ReplicaDisplaced);
+    failpoint::reached(Step::TakeoverBegun);
     Ok((row.replica, row.span))
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use holdfast_common::key::Key;
 use holdfast_common::proto::kv::{self, Committed, Condition, Mutation, Once, WriteOutcome};
 use holdfast_common::proto::txn::TxnStep;
@@ -293,21 +293,22 @@ impl<'a> Entry<'a> {
 
     /// What is there, as the writes before this one left it.
     pub(super) fn meet(&self, key: &Key, reads: &impl Reads) -> Result<Met, ApplyError> {
-        let Some(stored) = self.rows.current(key, reads)? else {
+        let Some(mut stored) = self.rows.current(key, reads)? else {
             return Ok(Met {
                 stored_len: None,
                 live: None,
             });
         };
+        let stored_len = Some(stored.len());
         let (header, header_len) = Header::read(&stored)?;
-        let live = (!header.is_expired(self.now_ms)).then(|| Current {
+        // A slice would count as one more reference, which every write would take and let go.
+        stored.advance(header_len);
+        let current = Current {
             header,
-            value: stored.slice(header_len..),
-        });
-        Ok(Met {
-            stored_len: Some(stored.len()),
-            live,
-        })
+            value: stored,
+        };
+        let live = (!header.is_expired(self.now_ms)).then_some(current);
+        Ok(Met { stored_len, live })
     }
 
     pub(super) fn put(
