@@ -227,9 +227,11 @@ impl PlacementClient {
     }
 
     fn not_answered(&self, asked: &str, error: net::Error) -> Next {
+        let next = self.failed(asked, format!("{asked}: {error}"));
         match error {
+            // Whoever asks again asks another member: this one's address may have gone to another cluster.
             net::Error::WrongCluster { .. } => Next::Fatal(Error::WrongCluster(error)),
-            error => self.failed(asked, format!("{asked}: {error}")),
+            _ => next,
         }
     }
 }

@@ -42,13 +42,19 @@ fn whole_map(bencher: Bencher, ranges: u64) {
     let mut cache = cache(ranges);
     bencher
         .with_inputs(|| map(ranges))
-        .bench_local_values(|map| cache.replace(map));
+        .bench_local_values(|map| learn(&mut cache, map));
 }
 
 fn cache(ranges: u64) -> RangeCache {
     let mut cache = RangeCache::default();
-    cache.replace(map(ranges));
+    learn(&mut cache, map(ranges));
     cache
+}
+
+fn learn(cache: &mut RangeCache, map: Vec<RangeRoute>) {
+    for RangeRoute { descriptor, leader } in map {
+        cache.insert(descriptor, leader);
+    }
 }
 
 /// The whole key space, cut into so many ranges with a replica on each of three stores.

@@ -9,7 +9,7 @@ use holdfast_common::ids::{RangeId, StoreId};
 use holdfast_common::key::Span;
 use holdfast_common::net::{Client, Lane, Peer};
 use holdfast_common::proto::kv;
-use holdfast_common::proto::placement::{MapEvent, StoreRoute};
+use holdfast_common::proto::placement::{MapEvent, RangeRoute, StoreRoute};
 use holdfast_common::range::Role;
 use parking_lot::RwLock;
 use serde::Serialize;
@@ -240,20 +240,16 @@ impl Directory {
     }
 
     /// Takes in an event of the placement driver's stream.
+    ///
+    /// That a range is gone, or missing in a whole map, is no reason to forget the way to it. The driver says so of ranges that it has not heard
+    /// of yet, as after a split; and a large map comes in parts, of which the last may never come.
     pub(crate) fn learn_map(&self, event: MapEvent) {
         let mut known = self.known.write();
         for StoreRoute { id, rpc_address } in event.stores {
             self.set_address(&mut known, id, &rpc_address);
         }
-        if event.full {
-            known.ranges.replace(event.ranges);
-        } else {
-            for range in event.gone {
-                known.ranges.remove(range);
-            }
-            for range in event.ranges {
-                known.ranges.insert(range.descriptor, range.leader);
-            }
+        for RangeRoute { descriptor, leader } in event.ranges {
+            known.ranges.insert(descriptor, leader);
         }
         self.tell(&known);
     }

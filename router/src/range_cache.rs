@@ -9,9 +9,10 @@
 //! as a *remnant*. A remnant may be out of date, and that is harmless: the range it names answers with its epoch, from
 //! which the router learns better. Without remnants, hearing of the left half of a split would leave a hole over the
 //! right half, and no way to ask for it while the placement driver is down.
+//!
+//! For the same reason nothing is ever taken out: what holds the keys of a range that is no more is newer, and covers it.
 
 use std::collections::BTreeMap;
-use std::collections::HashMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -19,8 +20,7 @@ use bytes::Bytes;
 use holdfast_common::ids::{RangeId, StoreId};
 use holdfast_common::key::Span;
 use holdfast_common::proto::kv::Target;
-use holdfast_common::proto::placement::RangeRoute;
-use holdfast_common::range::{Descriptor, Epoch};
+use holdfast_common::range::Descriptor;
 
 /// Where requests for the keys of [`Route::span`] go.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -148,38 +148,6 @@ impl RangeCache {
         self.update_leader(range, span, |route| {
             route.leader.filter(|leader| *leader != store)
         })
-    }
-
-    /// Forgets a range that is no more.
-    pub fn remove(&mut self, range: RangeId) -> bool {
-        let before = self.routes.len();
-        self.routes.retain(|_, route| route.descriptor.id != range);
-        self.routes.len() != before
-    }
-
-    /// Takes in the whole map: what it does not have is forgotten, unless it is newer than what the map has there (the
-    /// driver may not have heard yet what a store has told us). Leaders already known are kept where the map agrees on
-    /// the range, for a store that was asked knows better than a heartbeat.
-    pub fn replace(&mut self, ranges: Vec<RangeRoute>) {
-        let before = std::mem::take(&mut self.routes);
-        for RangeRoute { descriptor, leader } in ranges {
-            self.insert(descriptor, leader);
-        }
-        let mut known: HashMap<(RangeId, Epoch), Arc<Route>> = HashMap::with_capacity(before.len());
-        for route in before.into_values() {
-            known
-                .entry((route.descriptor.id, route.descriptor.epoch))
-                .or_insert(route);
-        }
-        for route in known.into_values() {
-            let newer_or_same = self
-                .overlapping(&route.descriptor.span)
-                .iter()
-                .any(|mapped| age(&mapped.descriptor, &route.descriptor) != Age::Newer);
-            if newer_or_same {
-                self.insert(Descriptor::clone(&route.descriptor), route.leader);
-            }
-        }
     }
 
     /// Checks the invariant, for tests.

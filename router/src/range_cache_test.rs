@@ -1,5 +1,5 @@
 use holdfast_common::ids::ReplicaId;
-use holdfast_common::range::{Replica, Role};
+use holdfast_common::range::{Epoch, Replica, Role};
 use proptest::prelude::*;
 
 use super::*;
@@ -147,28 +147,19 @@ fn leaders_are_set_and_cleared_for_their_range_only() {
 }
 
 #[test]
-fn the_whole_map_replaces_what_it_does_not_have() {
+fn the_whole_map_covers_all_but_what_is_newer() {
     let mut cache = RangeCache::default();
     cache.insert(descriptor(1, "", "g", 2, 1), Some(StoreId(1)));
     cache.insert(descriptor(2, "g", "m", 2, 1), Some(StoreId(1)));
     // A store told of this split; the driver has not heard of it.
     cache.insert(descriptor(3, "m", "t", 5, 1), Some(StoreId(2)));
-    let route = |descriptor, leader| RangeRoute { descriptor, leader };
-    cache.replace(vec![
-        route(descriptor(1, "", "g", 2, 1), Some(StoreId(3))),
-        route(descriptor(4, "g", "", 4, 1), None),
-    ]);
+    cache.insert(descriptor(1, "", "g", 2, 1), Some(StoreId(3)));
+    cache.insert(descriptor(4, "g", "", 4, 1), None);
     cache.validate();
     assert_eq!(range_of(&cache, "h"), Some(4), "range 2 is no more");
     assert_eq!(range_of(&cache, "n"), Some(3), "what is newer than the map stays");
     assert_eq!(range_of(&cache, "z"), Some(4));
-    assert_eq!(
-        cache.lookup(b"a").expect("a route").leader,
-        Some(StoreId(1)),
-        "a leader that answered is kept"
-    );
-    assert!(cache.remove(RangeId(4)) && !cache.remove(RangeId(4)));
-    assert_eq!(range_of(&cache, "z"), None);
+    assert_eq!(cache.lookup(b"a").expect("a route").leader, Some(StoreId(3)));
 }
 
 /// One event in the history of a key space.
@@ -305,8 +296,9 @@ proptest! {
         for descriptor in map_is_from {
             map.insert(descriptor, None);
         }
-        let routes = map.routes();
-        cache.replace(routes.map(|route| RangeRoute { descriptor: Descriptor::clone(&route.descriptor), leader: None }).collect());
+        for route in map.routes() {
+            cache.insert(Descriptor::clone(&route.descriptor), None);
+        }
         cache.validate();
         for byte in 0..=255u8 {
             let key = format!("{byte:02x}");

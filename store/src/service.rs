@@ -4,18 +4,20 @@
 //! brought. Reads and writes are gathered in between: writes of one range then share an entry, and reads of one range
 //! share a look at the lease.
 
+mod reads;
+
 use std::sync::Arc;
 
 use dashmap::DashMap;
-use holdfast_common::clock::{self, Instant};
+use holdfast_common::clock;
 use holdfast_common::ids::{IdHash, StoreId};
 use holdfast_common::net::{ConnId, ErrorCode, Reply, Request, Service};
 use holdfast_common::proto::check::{Check, Question, Report};
 use holdfast_common::proto::feed::{FeedRequest, Keep, Recall, Refused, Told};
 use holdfast_common::proto::hibernation::{AreYouThere, AskSupport, Sleep, Wake};
 use holdfast_common::proto::kv::{
-    self, Consistency, Error, ExplainWriteRequest, GetRequest, OnceRequest, ScanRequest, Target,
-    WriteOutcome, WriteRequest,
+    Consistency, Error, ExplainWriteRequest, GetRequest, OnceRequest, ScanRequest, Target, WriteOutcome,
+    WriteRequest,
 };
 use holdfast_common::proto::merge::Absorb;
 use holdfast_common::proto::placement::{Step, StepError};
@@ -23,19 +25,18 @@ use holdfast_common::proto::recovery::{Survey, Surveyed};
 use holdfast_common::proto::{self, method};
 use holdfast_common::raft::network::{Inbound, is_raft};
 use serde::de::DeserializeOwned;
+use smallvec::SmallVec;
 
+use self::reads::{answer_soon, stale};
 use crate::command::{Write, bounds};
 use crate::cut;
-use crate::engine::Engine;
 use crate::feed;
 use crate::host::Host;
-use crate::keys;
 use crate::machine::RangeMachine;
 use crate::memory::Held;
-use crate::metrics::{self, Op, Outcome, ReadPath};
+use crate::metrics::{self, Op, Outcome};
 use crate::read::index::Waiting as WaitingRead;
 use crate::read::lease::Lease;
-use crate::read::{point, scan};
 use crate::replica::Replica;
 use crate::replica::writes::Waiting as WaitingWrite;
 
@@ -46,8 +47,8 @@ const PRESSURE_RETRY_MS: u32 = 100;
 #[derive(Default)]
 struct Gathered {
     reads: Vec<(Arc<Replica>, WaitingRead)>,
-    /// Replicas with new writes.
-    proposers: Vec<Arc<Replica>>,
+    /// Replicas with new writes: mostly few.
+    proposers: SmallVec<[Arc<Replica>; 4]>,
 }
 
 /// Answers for one store.
@@ -72,7 +73,8 @@ impl StoreService {
             return;
         };
         let Some(replica) = self.host.replica(get.target.range) else {
-            return WaitingRead::Get(get, reply).refuse(&Error::NoSuchRange);
+            let error = self.missing(get.target, get.key.as_bytes());
+            return WaitingRead::Get(get, reply).refuse(&error);
         };
         match get.consistency {
             Consistency::Linearizable => self.gather(request.conn, replica, WaitingRead::Get(get, reply)),
@@ -84,12 +86,15 @@ impl StoreService {
         let Some((get, reply)) = decode::<GetRequest>(request, reply) else {
             return;
         };
-        let (range, consistency) = (get.target.range, get.consistency);
-        let read = WaitingRead::Explain(get, reply, clock::now());
-        match (self.host.replica(range), consistency) {
-            (None, _) => read.refuse(&Error::NoSuchRange),
-            (Some(replica), Consistency::Linearizable) => self.gather(request.conn, replica, read),
-            (Some(replica), Consistency::Stale) => stale(replica, read),
+        let Some(replica) = self.host.replica(get.target.range) else {
+            let error = self.missing(get.target, get.key.as_bytes());
+            return WaitingRead::Explain(get, reply, request.arrived).refuse(&error);
+        };
+        let consistency = get.consistency;
+        let read = WaitingRead::Explain(get, reply, request.arrived);
+        match consistency {
+            Consistency::Linearizable => self.gather(request.conn, replica, read),
+            Consistency::Stale => stale(replica, read),
         }
     }
 
@@ -98,11 +103,24 @@ impl StoreService {
             return;
         };
         let Some(replica) = self.host.replica(scan.target.range) else {
-            return WaitingRead::Scan(scan, reply).refuse(&Error::NoSuchRange);
+            let error = self.missing(scan.target, scan.span.start());
+            return WaitingRead::Scan(scan, reply).refuse(&error);
         };
         match scan.consistency {
             Consistency::Linearizable => self.gather(request.conn, replica, WaitingRead::Scan(scan, reply)),
             Consistency::Stale => stale(replica, WaitingRead::Scan(scan, reply)),
+        }
+    }
+
+    /// What to say of a range that this store does not have. It may have gone into another one, which has `key` now: routers have to hear of
+    /// that here, too, since the placement driver may not be there to tell them.
+    #[cold]
+    fn missing(&self, target: Target, key: &[u8]) -> Error {
+        let current = self.host.site.ranges.around(target.range, key);
+        if current.is_empty() {
+            Error::NoSuchRange
+        } else {
+            Error::StaleEpoch { current }
         }
     }
 
@@ -152,13 +170,12 @@ impl StoreService {
                 return reply.send(proto::encode(&Err::<WriteOutcome, _>(error)));
             }
         };
-        let arrived = clock::now();
         replica.enqueue(WaitingWrite {
             write,
             is_explained,
             reply,
             deadline: request.deadline,
-            arrived,
+            arrived: request.arrived,
             held,
         });
         let mut gathered = self.gathered.entry(request.conn).or_default();
@@ -173,8 +190,10 @@ impl StoreService {
 
     /// Whether a write may wait at this store to be proposed.
     fn admit(&self, target: Target, write: &Write) -> Result<(Arc<Replica>, Held), Error> {
-        let replica = self.host.replica(target.range).ok_or(Error::NoSuchRange)?;
-        let admitted = replica.admit_key(target, write.key.as_bytes())?;
+        let key = write.key.as_bytes();
+        let replica = self.host.replica(target.range);
+        let replica = replica.ok_or_else(|| self.missing(target, key))?;
+        let admitted = replica.admit_key(target, key)?;
         if !replica.leads() {
             return Err(replica.not_leader());
         }
@@ -321,8 +340,11 @@ impl StoreService {
         };
         match self.host.replica(watch.target.range) {
             Some(replica) => feed::serve(replica, watch, reply),
-            // A stream of one item.
-            None => reply.send(proto::encode(&Err::<Told, Refused>(Error::NoSuchRange.into()))),
+            None => {
+                let error = self.missing(watch.target, watch.span.start());
+                // A stream of one item.
+                reply.send(proto::encode(&Err::<Told, Refused>(error.into())));
+            }
         }
     }
 
@@ -344,6 +366,34 @@ impl StoreService {
     }
 }
 
+impl StoreService {
+    /// What is asked for now and then. Much of it makes tasks, which pass over the stack on their way: 50 KiB that would lie below every
+    /// read, write and append if this were not out of line.
+    #[inline(never)]
+    fn call_seldom(&self, request: &Request, reply: Reply) {
+        match request.method {
+            method::KV_EXPLAIN_GET => self.explain_get(request, reply),
+            method::KV_EXPLAIN_WRITE => self.explain_write(request, reply),
+            method::KV_FEED => self.feed(request, reply),
+            method::CUT_HOLD..=method::CUT_DECISION => cut::serve(&self.host, request, reply),
+            method::STORE_STEP => self.step(request, reply),
+            method::STORE_ABSORB => self.absorb(request, reply),
+            method::STORE_SURVEY => self.survey(request, reply),
+            method::STORE_SLEEP => self.sleep(request, reply),
+            method::STORE_WAKE => self.wake(request, reply),
+            method::STORE_ALIVE => self.alive(request, reply),
+            method::STORE_SUPPORT => self.support(request, reply),
+            method::STORE_CHECK => self.check(request, reply),
+            method::STORE_SUM => self.sum(request, reply),
+            method::STORE_COMPARED => self.compared(request, reply),
+            method::STORE_KEEP => self.keep(request, reply),
+            method::STORE_RECALL => self.recall(request, reply),
+            method::STORE_SHORT => self.short(request, reply),
+            _ => reply.fail(ErrorCode::UnknownMethod, "not a method of a store"),
+        }
+    }
+}
+
 impl Service for StoreService {
     fn call(&self, request: Request, reply: Reply) {
         match request.method {
@@ -351,25 +401,8 @@ impl Service for StoreService {
             method::KV_WRITE | method::KV_LOCK => self.write(&request, reply),
             method::KV_WRITE_ONCE => self.write_once(&request, reply),
             method::KV_SCAN => self.scan(&request, reply),
-            method::KV_EXPLAIN_GET => self.explain_get(&request, reply),
-            method::KV_EXPLAIN_WRITE => self.explain_write(&request, reply),
-            method::KV_FEED => self.feed(&request, reply),
-            method::CUT_HOLD..=method::CUT_DECISION => cut::serve(&self.host, &request, reply),
-            method::STORE_STEP => self.step(&request, reply),
-            method::STORE_ABSORB => self.absorb(&request, reply),
-            method::STORE_SURVEY => self.survey(&request, reply),
-            method::STORE_SLEEP => self.sleep(&request, reply),
-            method::STORE_WAKE => self.wake(&request, reply),
-            method::STORE_ALIVE => self.alive(&request, reply),
-            method::STORE_SUPPORT => self.support(&request, reply),
-            method::STORE_CHECK => self.check(&request, reply),
-            method::STORE_SUM => self.sum(&request, reply),
-            method::STORE_COMPARED => self.compared(&request, reply),
-            method::STORE_KEEP => self.keep(&request, reply),
-            method::STORE_RECALL => self.recall(&request, reply),
-            method::STORE_SHORT => self.short(&request, reply),
             raft if is_raft(raft) => self.raft.handle(request, reply),
-            _ => reply.fail(ErrorCode::UnknownMethod, "not a method of a store"),
+            _ => self.call_seldom(&request, reply),
         }
     }
 
@@ -389,99 +422,6 @@ impl Service for StoreService {
 
     fn closed(&self, conn: ConnId) {
         self.gathered.remove(&conn);
-    }
-}
-
-/// Answers linearizable reads that arrived together: those at once that need not wait for the disk.
-fn answer_soon(reads: Vec<(Arc<Replica>, WaitingRead)>) {
-    let arrived = clock::now();
-    let engine = reads.first().map(|(replica, _)| replica.site.engine.clone());
-    let Some(engine) = engine.filter(Engine::is_slow) else {
-        return answer_together(reads, arrived);
-    };
-    let mut keys = Vec::new();
-    let (later, now): (Vec<_>, Vec<_>) = reads.into_iter().partition(|(_, read)| {
-        let key = read.key().map(|key| keys::record(key.as_bytes()));
-        let missing = key.filter(|key| engine.must_search(key));
-        let is_missing = missing.is_some();
-        keys.extend(missing);
-        is_missing
-    });
-    answer_together(now, arrived);
-    if !later.is_empty() {
-        // What may be answered, and by whom, is looked at after the wait.
-        tokio::spawn(async move {
-            engine.fetch(keys).await;
-            answer_together(later, arrived);
-        });
-    }
-}
-
-/// Answers linearizable reads that arrived together, with one look at the lease of each range.
-fn answer_together(reads: Vec<(Arc<Replica>, WaitingRead)>, arrived: Instant) {
-    let mut looked: Option<(Arc<Replica>, Lease)> = None;
-    let (mut held, mut gets) = (false, false);
-    for (replica, read) in reads {
-        let lease = match &looked {
-            Some((known, lease)) if Arc::ptr_eq(known, &replica) => *lease,
-            _ => replica.lease(),
-        };
-        let is_get = read.is_get();
-        match (lease, read) {
-            (Lease::Held, WaitingRead::Get(request, reply)) => point::answer(&replica, request, 0, reply),
-            (Lease::Held, WaitingRead::Scan(request, reply)) => scan::start(&replica, request, 0, reply),
-            (Lease::Held, WaitingRead::Explain(request, reply, arrived)) => {
-                point::explain(&replica, &request, 0, kv::ReadPath::Lease, arrived, reply);
-            }
-            (Lease::Lapsed, read) => replica.join_round(read),
-            (Lease::NotLeader, read) => read.refuse(&replica.not_leader()),
-        }
-        held |= lease == Lease::Held;
-        gets |= is_get && lease == Lease::Held;
-        looked = Some((replica, lease));
-    }
-    if held {
-        metrics::read_took(ReadPath::Lease, arrived.elapsed());
-    }
-    if gets {
-        metrics::op_took(Op::Get, arrived.elapsed());
-    }
-}
-
-/// Answers a stale read, at once when it is known how stale.
-fn stale(replica: Arc<Replica>, read: WaitingRead) {
-    let arrived = clock::now();
-    // The next one is to find it fresh.
-    replica.ask_for_freshness();
-    match replica.staleness_ms() {
-        Some(staleness_ms) => answer_stale(&replica, read, staleness_ms, arrived),
-        None => {
-            tokio::spawn(async move {
-                let staleness_ms = replica.learn_staleness_ms().await;
-                answer_stale(&replica, read, staleness_ms, arrived);
-            });
-        }
-    }
-}
-
-fn answer_stale(replica: &Arc<Replica>, read: WaitingRead, staleness_ms: u64, arrived: Instant) {
-    metrics::read_took(ReadPath::Stale, arrived.elapsed());
-    if read.is_get() {
-        metrics::op_took(Op::Get, arrived.elapsed());
-    }
-    match read {
-        WaitingRead::Get(request, reply) => point::answer(replica, request, staleness_ms, reply),
-        WaitingRead::Scan(request, reply) => scan::start(replica, request, staleness_ms, reply),
-        WaitingRead::Explain(request, reply, arrived) => {
-            point::explain(
-                replica,
-                &request,
-                staleness_ms,
-                kv::ReadPath::Stale,
-                arrived,
-                reply,
-            );
-        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Members that have lost the others, but not their clients.
+//! Members that are of no use to those who watch: they have lost the others, or are another cluster's.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,9 +51,9 @@ impl Service for Member {
 }
 
 /// Serves until the guard is dropped.
-async fn serve(member: Member) -> (String, DropGuard) {
+async fn serve(member: Member, cluster: ClusterId) -> (String, DropGuard) {
     let identity = PeerInfo::new(Role::Placement, 1, "placement-1");
-    let config = ServerConfig::new(identity, ClusterIdCell::known(CLUSTER));
+    let config = ServerConfig::new(identity, ClusterIdCell::known(cluster));
     let server = Server::bind("127.0.0.1:0", config, Arc::new(member)).await;
     let server = server.expect("a port");
     let address = server.local_addr().expect("an address").to_string();
@@ -62,13 +62,10 @@ async fn serve(member: Member) -> (String, DropGuard) {
     (address, stop.drop_guard())
 }
 
-#[tokio::test]
-async fn who_watches_leaves_a_member_that_is_cut_off_for_the_one_that_leads() {
-    let (cut_off, _first) = serve(Member::CutOff).await;
-    let (leader, _second) = serve(Member::Leads).await;
+/// Watches the map and the rules of the cluster with these members until there is something of both.
+async fn watch(members: Vec<String>) {
     let identity = PeerInfo::new(Role::Router, 1, "router-1");
     let client = Client::new(ClientConfig::default(), ClusterIdCell::known(CLUSTER), identity);
-    let members = vec![cut_off, leader];
     let placement = || PlacementClient::new(members.clone(), client.clone());
 
     let mut map = placement().watch_map();
@@ -77,4 +74,18 @@ async fn who_watches_leaves_a_member_that_is_cut_off_for_the_one_that_leads() {
     let mut access = placement().watch_access();
     let told = clock::timeout(PATIENCE, access.next()).await;
     assert!(told.expect("the rules").is_some());
+}
+
+#[tokio::test]
+async fn who_watches_leaves_a_member_that_is_cut_off_for_the_one_that_leads() {
+    let (cut_off, _first) = serve(Member::CutOff, CLUSTER).await;
+    let (leader, _second) = serve(Member::Leads, CLUSTER).await;
+    watch(vec![cut_off, leader]).await;
+}
+
+#[tokio::test]
+async fn who_watches_leaves_an_address_that_went_to_another_cluster() {
+    let (stranger, _first) = serve(Member::Leads, ClusterId(8)).await;
+    let (leader, _second) = serve(Member::Leads, CLUSTER).await;
+    watch(vec![stranger, leader]).await;
 }

@@ -89,7 +89,7 @@ pub enum Refused {
 pub struct Recall {
     /// Of which keys, and behind which revision: [`FeedRequest::after`] is there.
     pub request: FeedRequest,
-    /// The last entry of the range's log that the leader has applied. Whoever answers has to have applied it, too.
+    /// The last entry of the range's log that the leader has applied. Whoever answers waits a moment until it has applied it, too.
     pub applied: u64,
 }
 

@@ -17,6 +17,7 @@ mod lock_faults;
 mod locking;
 mod locks;
 mod manners;
+mod maps;
 mod operations;
 mod scans;
 mod seeds;

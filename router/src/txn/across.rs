@@ -21,12 +21,25 @@ pub(super) async fn carry_out(
     room: impl Send + 'static,
     has_room: HasRoom,
 ) -> Result<Done, Failed> {
+    let _waiting = job.client_gone.clone().drop_guard();
+    let told = begin(sender, job, room, has_room)?;
+    told.await
+        .unwrap_or(Err(Failed::new(Code::OutcomeUnknown, Failure::Closed)))
+}
+
+/// Out of line: the task passes over the stack on its way, and would take 7 kB of it below every request.
+#[inline(never)]
+fn begin(
+    sender: &Sender,
+    job: Job,
+    room: impl Send + 'static,
+    has_room: HasRoom,
+) -> Result<oneshot::Receiver<Result<Done, Failed>>, Failed> {
     let Some(place) = sender.transactions().place() else {
         return Err(Failed::new(Code::Overloaded, Failure::NoRoom));
     };
     let (tell, told) = oneshot::channel();
     let sender = sender.another();
-    let _waiting = job.client_gone.clone().drop_guard();
     tokio::spawn(async move {
         let _kept = (room, place);
         let mut rest = JoinSet::new();
@@ -38,8 +51,7 @@ pub(super) async fn carry_out(
         let _ = tell.send(ended);
         while rest.join_next().await.is_some() {}
     });
-    told.await
-        .unwrap_or(Err(Failed::new(Code::OutcomeUnknown, Failure::Closed)))
+    Ok(told)
 }
 
 async fn attempts(

@@ -29,6 +29,10 @@ const ASK_AGAIN: Duration = Duration::from_millis(100);
 /// For how long a store is asked again that does not answer.
 const AWAY: Duration = Duration::from_secs(3);
 
+/// How long a majority may take to have the entry of a check. Where there is none any more that may be for ever, and other ranges wait their
+/// turn.
+const TAKEN: Duration = Duration::from_secs(5);
+
 /// How long a replica may take, beside the time that summing up takes at the pace that is allowed.
 const PATIENCE: Duration = Duration::from_secs(20);
 
@@ -69,9 +73,12 @@ impl Host {
         let before = replica.descriptor().ok_or(StepError::NoSuchRange(range))?;
         self.all_know(&before).await.map_err(busy)?;
         let (term, check) = (replica.standing().term, clock::random_id());
-        let (index, ()) = replica
-            .propose_in::<()>(term, &Command::Check { check }, || {})
-            .await?;
+        let command = Command::Check { check };
+        let proposed = clock::timeout(TAKEN, replica.propose_in::<()>(term, &command, || {}));
+        let Ok(proposed) = proposed.await else {
+            return Err(busy("no majority has taken the check in time".to_owned()));
+        };
+        let (index, ()) = proposed?;
         let members = replica.descriptor().ok_or(StepError::NoSuchRange(range))?;
         let gathering = self.gather(&replica, &members, check, index);
         let Some(said) = checks.stopped.run_until_cancelled(gathering).await else {

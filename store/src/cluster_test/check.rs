@@ -259,3 +259,17 @@ async fn nothing_is_proposed_while_a_store_has_never_said_that_it_knows_checks()
     assert!(matches!(refused, Err(StepError::Busy(_))), "{refused:?}");
     cluster.stop_all().await;
 }
+
+/// Other ranges of its store wait their turn.
+#[tokio::test]
+async fn a_range_that_has_just_lost_its_majority_is_not_waited_for() {
+    // Its leader's lease outlasts the majority by far: it still takes the entry, which is never committed.
+    let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
+    cluster.all_agree(FIRST).await;
+    let leader = cluster.await_leader(FIRST).await;
+    cluster.cut_off(leader).await;
+    let compared = clock::timeout(PATIENCE, cluster.store(leader).host.compare(FIRST)).await;
+    assert!(matches!(compared, Ok(Err(StepError::Busy(_)))), "{compared:?}");
+    cluster.introduce().await;
+    cluster.stop_all().await;
+}

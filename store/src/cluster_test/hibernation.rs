@@ -44,7 +44,7 @@ impl Cluster {
         applied.map(|applied| applied.index)
     }
 
-    async fn same_applied(&self, stores: &[usize]) {
+    pub(super) async fn same_applied(&self, stores: &[usize]) {
         eventually("the same is applied", || async {
             let applied = self.applied(stores[0])?;
             let same = stores.iter().all(|store| self.applied(*store) == Some(applied));

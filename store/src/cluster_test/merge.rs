@@ -163,6 +163,15 @@ async fn two_ranges_become_one_that_remembers_both() {
     cluster.await_one_range().await;
 
     // Whoever still believes in the right range learns who holds its keys.
+    let is_told = |refusal: Error| match refusal {
+        Error::StaleEpoch { current } => current.iter().any(|range| range.id == FIRST),
+        _ => false,
+    };
+    assert!(cluster.try_write(&address, &once).await.is_err_and(is_told));
+    for consistency in [Consistency::Linearizable, Consistency::Stale] {
+        let read = cluster.try_read(&address, target, "y", consistency).await;
+        assert!(read.is_err_and(is_told));
+    }
     let (address, target) = cluster.target(&key("y")).unwrap();
     assert_eq!((target.range, target.bounds), (FIRST, 4));
     // The answer was lost, and the write is sent again to the new owner.

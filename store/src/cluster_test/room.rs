@@ -15,7 +15,7 @@ impl Cluster {
     }
 
     /// Has a store's directory seem to take more than it may: the file is nothing but a hole.
-    fn fill(&self, store: usize) {
+    pub(super) fn fill(&self, store: usize) {
         let ballast = File::create(self.ballast(store)).unwrap();
         ballast.set_len(2 * DISK_BYTES).unwrap();
     }

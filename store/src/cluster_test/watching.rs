@@ -208,6 +208,32 @@ async fn a_leader_that_was_started_anew_tells_what_the_others_remember() {
     cluster.stop_all().await;
 }
 
+/// What it has yet to be sent, the leader remembers.
+#[tokio::test]
+async fn a_replica_that_lags_tells_what_it_alone_remembers() {
+    let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
+    let watcher = Watcher::of(&cluster, "a").await;
+    cluster.all_remember(FIRST).await;
+    let at = watcher.at;
+    drop(watcher);
+    cluster.write("a", "1").await;
+    cluster.same_applied(&[1, 2, 3]).await;
+    let [leader, other] = [1, 2].map(|store| cluster.store(store).host.replica(FIRST).unwrap());
+    for forgetful in [&leader, &other] {
+        forgetful.shared.feed().forget();
+    }
+    cluster.fill(3);
+    eventually("the third store is sent nothing more", || async {
+        leader.leaves_alone(replica(FIRST, 3)).then_some(())
+    })
+    .await;
+    cluster.write("a", "2").await;
+    let mut back = Watcher::since(&cluster, "a", at);
+    back.expect(&["1", "2"]).await;
+    drop((back, leader, other));
+    cluster.stop_all().await;
+}
+
 /// Whoever leads next may remember less than what has changed since he last heard something.
 #[tokio::test]
 async fn all_readers_hear_how_far_they_are_before_their_store_stops() {

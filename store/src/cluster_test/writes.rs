@@ -127,10 +127,10 @@ async fn what_is_not_right_is_refused_with_the_reason() {
         "a",
         "1",
     );
-    assert_eq!(
-        cluster.try_write(&address, &unknown).await,
-        Err(Error::NoSuchRange)
-    );
+    match cluster.try_write(&address, &unknown).await {
+        Err(Error::StaleEpoch { current }) => assert_eq!(current[0].id, FIRST),
+        other => panic!("{other:?}"),
+    }
 
     let leader = cluster.await_leader(FIRST).await;
     let follower = (1..=3).find(|store| *store != leader).unwrap();
@@ -144,6 +144,13 @@ async fn what_is_not_right_is_refused_with_the_reason() {
         other => panic!("{other:?}"),
     }
     cluster.stop_all().await;
+
+    let empty = Cluster::of(1).await;
+    assert_eq!(
+        empty.try_write(&empty.address(1), &unknown).await,
+        Err(Error::NoSuchRange)
+    );
+    empty.stop_all().await;
 }
 
 #[tokio::test]

@@ -101,19 +101,15 @@ fn up_to(last: Revision, mut told: Told) -> Told {
 /// Tells the leader of the range what this replica remembers.
 pub(crate) fn remind(replica: Arc<Replica>, recall: Recall, reply: Reply) {
     tokio::spawn(async move {
-        let has_applied = catch_up(&replica, recall.applied).await;
+        let wait = replica.raft.wait(Some(CATCHING_UP));
+        // One that lags for longer tells what it has: that may be all that the leader lacks.
+        let _ = wait
+            .applied_index_at_least(Some(recall.applied), "caught up")
+            .await;
         // Before it is made: many may ask at once, and an item is large.
         reply.room().await;
-        let told = has_applied.and_then(|()| remembered(&replica, &recall.request));
-        reply.send(proto::encode(&told));
+        reply.send(proto::encode(&remembered(&replica, &recall.request)));
     });
-}
-
-/// Waits until the replica has applied an entry. One that lags may do so for long, and does not remember the rest until then.
-async fn catch_up(replica: &Replica, entry: u64) -> Result<(), Refused> {
-    let wait = replica.raft.wait(Some(CATCHING_UP));
-    let caught_up = wait.applied_index_at_least(Some(entry), "caught up").await;
-    caught_up.map(drop).map_err(|_| Refused::Forgotten)
 }
 
 /// The bounds are looked at on either side: what changed in keys that come or go meanwhile may be missing.

@@ -21,6 +21,8 @@ pub(crate) struct Member {
     pub matched: Option<LogId>,
     /// Whether its store does not answer.
     pub is_suspected: bool,
+    /// Whether it is sent no entries until its store has room.
+    pub is_left_alone: bool,
 }
 
 /// A leader that would like to sleep.
@@ -58,7 +60,7 @@ pub(crate) enum Unfit {
     Unapplied,
     /// Its membership is changing, or does not include it.
     Unsettled,
-    /// A replica that can be reached is not known to have an entry of its term.
+    /// A replica that can be reached, and is sent entries, is not known to have one of its term.
     Behind,
     /// Those that can be reached are no majority.
     NoMajority,
@@ -81,7 +83,9 @@ pub(crate) fn may_sleep(leader: &Leading) -> Result<Plan, Unfit> {
     }
     let (left, reached): (Vec<&Member>, Vec<&Member>) =
         leader.others.iter().partition(|other| other.is_suspected);
-    if !reached.iter().all(|other| is_present(other.matched)) {
+    // Who is left alone is sent what it lacks once there is room, whether its leader sleeps or not.
+    let is_ready = |other: &&Member| other.is_left_alone || is_present(other.matched);
+    if !reached.iter().all(is_ready) {
         return Err(Unfit::Behind);
     }
     let votes = |members: &[&Member]| members.iter().filter(|member| member.votes).count();

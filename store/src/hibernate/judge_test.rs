@@ -12,6 +12,7 @@ fn member(id: u64) -> Member {
         votes: true,
         matched: Some(LAST),
         is_suspected: false,
+        is_left_alone: false,
     }
 }
 
@@ -108,6 +109,18 @@ fn who_can_not_be_reached_is_left_behind_by_a_majority() {
         may_sleep(&leading(vec![member(2), learner])).unwrap().leave,
         [StoreId(3)]
     );
+}
+
+#[test]
+fn who_is_sent_nothing_sleeps_with_what_it_has() {
+    let alone = Member {
+        is_left_alone: true,
+        matched: None,
+        ..member(3)
+    };
+    let plan = may_sleep(&leading(vec![member(2), alone])).unwrap();
+    assert_eq!(plan.ask, [(ReplicaId(2), StoreId(2)), (ReplicaId(3), StoreId(3))]);
+    assert_eq!(plan.leave, []);
 }
 
 #[test]

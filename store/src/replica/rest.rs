@@ -417,6 +417,7 @@ impl Replica {
                 votes: voters.iter().any(|voters| voters.contains(id)),
                 matched: matched.map(|id| position(&id)),
                 is_suspected: matches!(liveness.contact(node.store, now), Contact::Suspected(_)),
+                is_left_alone: self.leaves_alone(*id),
             }
         });
         let others = others.collect();

@@ -231,8 +231,9 @@ impl InFlight {
         let replica = self.replica.clone();
         match result {
             Ok(response) => {
-                self.observe(committed, response.data.1);
-                self.answer(response.data.0);
+                let now = clock::now();
+                self.observe(committed, response.data.1, now);
+                self.answer(response.data.0, now);
             }
             Err(ClientWriteError::ForwardToLeader(forward)) => self.never_appended(&forward.reason),
             // Dropping says that the outcome is unknown. The last two are for changes of membership.
@@ -243,15 +244,16 @@ impl InFlight {
         replica.propose();
     }
 
-    /// Its last stages: until it was committed, until applying it began, and that.
-    fn observe(&self, committed: Option<Instant>, applying: Duration) {
+    /// Its last stages, of which applying it ended `now`: until it was committed, until applying it began, and that.
+    fn observe(&self, committed: Option<Instant>, applying: Duration, now: Instant) {
         if let Some(committed) = committed {
             metrics::committed(committed.saturating_duration_since(self.proposed));
-            metrics::apply_waited(committed.elapsed().saturating_sub(applying));
+            let since = now.saturating_duration_since(committed);
+            metrics::apply_waited(since.saturating_sub(applying));
         }
     }
 
-    fn answer(&mut self, told: Told) {
+    fn answer(&mut self, told: Told, now: Instant) {
         let outcomes = match told {
             Told::Writes(outcomes) if outcomes.len() == self.batch.len() => outcomes,
             other => {
@@ -261,7 +263,7 @@ impl InFlight {
         };
         metrics::proposal_ended(Proposed::Applied);
         if let Some((_, first)) = self.batch.first() {
-            metrics::op_took(Op::Write, first.arrived.elapsed());
+            metrics::op_took(Op::Write, now.saturating_duration_since(first.arrived));
         }
         let writes = self.batch.iter().map(|(_, waiting)| &waiting.write);
         let sized = writes.map(|write| (write.key.as_bytes().as_ref(), write.data_len()));
@@ -286,7 +288,7 @@ impl InFlight {
                 replica,
                 writes_in_entry,
                 queue_us: (proposed - waiting.arrived).as_micros() as u64,
-                commit_us: proposed.elapsed().as_micros() as u64,
+                commit_us: (now - proposed).as_micros() as u64,
             });
             waiting.reply.send(proto::encode(&explained));
         }
