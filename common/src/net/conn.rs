@@ -4,11 +4,17 @@
 //! in order, and tells it when a socket read is used up. The other writes what anyone appended to [`Outbound`]. Either
 //! closing the [`Outbound`] or the end of the reading task ends both.
 
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use tokio::io::{AsyncRead, AsyncReadExt};
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use tokio::io::AsyncRead;
+use tokio_util::io::poll_read_buf;
 
 use super::error::CloseReason;
 use super::frame::{Decoder, Frame, FrameHeader, FrameKind, MAX_BODY_BYTES};
@@ -21,6 +27,9 @@ const READ_BUFFER_BYTES: usize = 64 * 1024;
 
 /// A read is not begun with less room than this.
 const MIN_READ_BYTES: usize = 8 * 1024;
+
+/// A buffer that a body has grown beyond this is not kept for what follows.
+const KEPT_BUFFER_BYTES: usize = 2 * 1024 * 1024;
 
 /// When to ask a silent peer for a sign of life, and when to give it up.
 #[derive(Clone, Copy, Debug)]
@@ -49,6 +58,10 @@ pub(super) trait Endpoint {
     /// All frames of one socket read were taken.
     fn read_done(&self) {}
 }
+
+/// What may end a connection beside what is read from it. Each is polled when it has been woken itself. In a `select!` all would
+/// be with every read, and to ask timers and tokens whether it is time takes a dozen locked operations.
+pub(super) type Ends<'a> = FuturesUnordered<BoxFuture<'a, CloseReason>>;
 
 /// The state of one connection that both sides have.
 #[derive(Debug)]
@@ -81,7 +94,7 @@ impl Wire {
     pub(super) fn push(&self, kind: FrameKind, request_id: u64, body: Bytes) {
         let pushed = self
             .outbound
-            .push(&self.header(kind, request_id), body, self.hard_bound);
+            .push(&self.header(kind, request_id), &body, self.hard_bound);
         if pushed == Err(PushError::Full) {
             self.outbound.close(CloseReason::NotReading {
                 buffered: self.outbound.buffered(),
@@ -99,8 +112,21 @@ impl Wire {
         Ok(())
     }
 
-    /// Hands frames to `endpoint` until the peer leaves or breaks the protocol.
-    pub(super) async fn read_frames<R: AsyncRead + Unpin>(
+    /// Hands frames to `endpoint` until the peer leaves or breaks the protocol, or one of `ends` comes.
+    pub(super) async fn carry<R: AsyncRead + Unpin>(
+        &self,
+        reader: &mut FrameReader<R>,
+        endpoint: &impl Endpoint,
+        mut ends: Ends<'_>,
+    ) -> CloseReason {
+        tokio::select! {
+            biased;
+            reason = self.read_frames(reader, endpoint) => reason,
+            Some(reason) = ends.next() => reason,
+        }
+    }
+
+    async fn read_frames<R: AsyncRead + Unpin>(
         &self,
         reader: &mut FrameReader<R>,
         endpoint: &impl Endpoint,
@@ -130,6 +156,12 @@ impl Wire {
             endpoint.read_done();
         }
         Ok(())
+    }
+
+    /// Returns when somebody has closed the connection.
+    pub(super) async fn closed(&self) -> CloseReason {
+        self.outbound.closed().cancelled().await;
+        self.outbound.close_reason().unwrap_or(CloseReason::Local)
     }
 
     /// Pings the peer when it is silent; returns when it gave no sign of life for too long.
@@ -210,10 +242,13 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 
     async fn fill(&mut self) -> Result<(), CloseReason> {
-        if self.buffer.capacity() - self.buffer.len() < MIN_READ_BYTES {
-            self.buffer.reserve(READ_BUFFER_BYTES);
-        }
-        match self.socket.read_buf(&mut self.buffer).await {
+        let Self { socket, buffer, .. } = self;
+        let read = poll_fn(|context| {
+            // Each time anew: much of what was read is let go of while this waits.
+            make_room(buffer);
+            poll_read_buf(Pin::new(&mut *socket), context, buffer)
+        });
+        match read.await {
             Ok(0) => Err(CloseReason::PeerLeft),
             Ok(_) => Ok(()),
             Err(error) => Err(error.into()),
@@ -221,9 +256,111 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 }
 
+/// Makes room for a read. Where nothing that was read before is in use any more, that is at the buffer's front: small frames then
+/// keep to a few lines of the cache, instead of passing through all that the buffer has.
+fn make_room(buffer: &mut BytesMut) {
+    if buffer.is_empty() {
+        // One byte more than there is behind: only the front has so much. If it is not free, nothing changes.
+        let _ = buffer.try_reclaim(buffer.capacity() + 1);
+        if buffer.capacity() > KEPT_BUFFER_BYTES {
+            *buffer = BytesMut::new();
+        }
+    }
+    if buffer.capacity() - buffer.len() < MIN_READ_BYTES {
+        buffer.reserve(READ_BUFFER_BYTES);
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use std::task::Poll;
+
+    use tokio::io::AsyncWriteExt;
+
     use super::*;
+    use crate::ids::ClusterId;
+
+    /// A frame with this body, as it travels.
+    fn frame(body: &[u8]) -> BytesMut {
+        let header = FrameHeader::new(FrameKind::Response, 1, ClusterId(1));
+        let body = Bytes::copy_from_slice(body);
+        let mut bytes = BytesMut::new();
+        Frame { header, body }.encode_into(&mut bytes);
+        bytes
+    }
+
+    #[tokio::test]
+    async fn a_body_that_is_let_go_of_makes_room_for_the_next() {
+        let (mut theirs, ours) = tokio::io::duplex(1_024);
+        let mut reader = FrameReader::new(ours);
+        theirs.write_all(&frame(b"first")).await.expect("there is room");
+        let first = reader.next().await.expect("a frame").body;
+        let place = first.as_ptr();
+
+        let mut next = std::pin::pin!(reader.next());
+        assert!(futures::poll!(&mut next).is_pending());
+        drop(first);
+        theirs.write_all(&frame(b"second")).await.expect("there is room");
+        let second = next.await.expect("a frame").body;
+        assert_eq!((&second[..], second.as_ptr()), (&b"second"[..], place));
+    }
+
+    #[tokio::test]
+    async fn a_body_that_is_kept_stays_what_it_was() {
+        let (mut theirs, ours) = tokio::io::duplex(1_024);
+        let mut reader = FrameReader::new(ours);
+        let mut kept = Vec::new();
+        for sent in [&b"first"[..], b"second", b"third"] {
+            theirs.write_all(&frame(sent)).await.expect("there is room");
+            kept.push(reader.next().await.expect("a frame").body);
+        }
+        assert_eq!(kept, [&b"first"[..], b"second", b"third"]);
+    }
+
+    #[tokio::test]
+    async fn the_memory_of_a_large_body_is_not_kept() {
+        let (mut theirs, ours) = tokio::io::duplex(64 * 1024);
+        let mut reader = FrameReader::new(ours);
+        reader.trust();
+        let sent = frame(&vec![0; KEPT_BUFFER_BYTES + 1]);
+        let (written, read) = tokio::join!(theirs.write_all(&sent), reader.next());
+        written.expect("it is read");
+        drop(read.expect("a frame"));
+
+        theirs.write_all(&frame(b"small")).await.expect("there is room");
+        reader.next().await.expect("a frame");
+        assert!(reader.buffer.capacity() <= KEPT_BUFFER_BYTES);
+    }
+
+    /// Takes every frame.
+    struct Sink;
+
+    impl Endpoint for Sink {
+        fn frame(&self, _frame: Frame) -> Result<(), CloseReason> {
+            Ok(())
+        }
+    }
+
+    #[tokio::test]
+    async fn what_may_end_a_connection_is_not_asked_with_every_read() {
+        let (mut theirs, ours) = tokio::io::duplex(1_024);
+        let (wire, mut reader) = (Wire::new(ClusterIdCell::default(), 1, 1), FrameReader::new(ours));
+        let asked = AtomicU64::new(0);
+        let ends = Ends::new();
+        ends.push(Box::pin(poll_fn(|_| {
+            asked.fetch_add(1, Ordering::Relaxed);
+            Poll::<CloseReason>::Pending
+        })));
+        let sending = async move {
+            for _ in 0..10 {
+                theirs.write_all(&frame(b"body")).await.expect("there is room");
+                tokio::task::yield_now().await;
+            }
+        };
+        let (reason, ()) = tokio::join!(wire.carry(&mut reader, &Sink, ends), sending);
+        assert_eq!(reason, CloseReason::PeerLeft);
+        assert_eq!(asked.into_inner(), 1);
+    }
 
     #[test]
     fn silence_is_counted_and_forgiven_when_something_is_read() {

@@ -3,7 +3,7 @@
 //! A connection is a sequence of frames, each a fixed header of [`HEADER_LEN`] bytes and a body of up to
 //! [`MAX_BODY_BYTES`]. `docs/wire.md` gives the layout byte by byte. [`Decoder`] takes frames off the front of a read
 //! buffer as they complete; bodies are slices of that buffer, not copies, so a small body kept for long keeps the
-//! whole buffer (64 KiB) alive: copy what is to stay.
+//! whole buffer (64 KiB) alive, and from being used anew: copy what is to stay.
 //!
 //! Whatever a peer sends, decoding yields a frame, asks for more bytes, or fails with a [`FrameError`]. After an error
 //! the position in the byte stream is lost, and the connection is to be closed.

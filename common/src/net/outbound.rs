@@ -3,10 +3,16 @@
 //! Appending takes no await and no task: it encodes under a mutex and wakes the writer only if that one sleeps. The
 //! writer yields once before it writes, so that frames that become ready together leave in one write; socket writes
 //! are the largest single cost of small calls. A body of [`LARGE_BODY_BYTES`] or more is queued as it is, not copied.
+//!
+//! Two batches take turns: one fills while the other is written, and each begins at its front again, in memory that was
+//! touched a moment ago.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::io::{self, IoSlice};
+use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -45,8 +51,6 @@ pub(super) enum PushError {
 #[derive(Debug)]
 pub(super) struct Outbound {
     queue: Mutex<Queue>,
-    /// Wakes the writer.
-    work: Notify,
     /// Bytes appended and not yet written to the socket.
     buffered: AtomicUsize,
     /// Bytes from which on [`Outbound::has_room`] is false.
@@ -60,14 +64,23 @@ pub(super) struct Outbound {
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// Complete pieces, each written from where it lies.
-    pieces: VecDeque<Bytes>,
-    /// The piece that grows.
-    tail: BytesMut,
-    /// The writer found nothing and waits to be woken.
-    writer_sleeps: bool,
+    /// What the writer takes next.
+    batch: Batch,
+    /// The writer, when it has found nothing and sleeps.
+    writer: Option<Waker>,
     /// Set once, with `closed`, under the lock.
     close_reason: Option<CloseReason>,
+}
+
+/// Frames in the order in which they leave.
+#[derive(Debug, Default)]
+struct Batch {
+    /// Complete pieces, each written from where it lies.
+    pieces: VecDeque<Bytes>,
+    /// What follows them, and grows.
+    tail: BytesMut,
+    /// Bytes of the tail that are written.
+    written: usize,
 }
 
 impl Outbound {
@@ -75,7 +88,6 @@ impl Outbound {
     pub(super) fn new(soft_bound: usize) -> Self {
         Self {
             queue: Mutex::default(),
-            work: Notify::new(),
             buffered: AtomicUsize::new(0),
             soft_bound,
             room: Notify::new(),
@@ -85,8 +97,8 @@ impl Outbound {
     }
 
     /// Appends a frame, unless `bound` bytes are waiting already.
-    pub(super) fn push(&self, header: &FrameHeader, body: Bytes, bound: usize) -> Result<(), PushError> {
-        let wake = {
+    pub(super) fn push(&self, header: &FrameHeader, body: &Bytes, bound: usize) -> Result<(), PushError> {
+        let writer = {
             let mut queue = self.queue.lock();
             if queue.close_reason.is_some() {
                 return Err(PushError::Closed);
@@ -96,11 +108,11 @@ impl Outbound {
             }
             self.buffered
                 .fetch_add(HEADER_LEN + body.len(), Ordering::Relaxed);
-            queue.append(header, body);
-            std::mem::take(&mut queue.writer_sleeps)
+            queue.batch.append(header, body);
+            queue.writer.take()
         };
-        if wake {
-            self.work.notify_one();
+        if let Some(writer) = writer {
+            writer.wake();
         }
         Ok(())
     }
@@ -132,17 +144,20 @@ impl Outbound {
 
     /// Closes the connection. The first reason given stays; what is buffered is dropped.
     pub(super) fn close(&self, reason: CloseReason) {
-        {
+        let writer = {
             let mut queue = self.queue.lock();
             if queue.close_reason.is_some() {
                 return;
             }
             queue.close_reason = Some(reason);
-            queue.pieces.clear();
-            queue.tail = BytesMut::new();
-        }
+            queue.batch = Batch::default();
+            queue.writer.take()
+        };
         self.closed.cancel();
         self.room.notify_waiters();
+        if let Some(writer) = writer {
+            writer.wake();
+        }
     }
 
     /// Why the connection was closed, once it was.
@@ -152,62 +167,51 @@ impl Outbound {
 
     /// Writes what is appended until the connection closes, and closes it when the socket fails.
     pub(super) async fn write_to<W: AsyncWrite + Unpin>(&self, mut socket: W) {
-        let failed = tokio::select! {
-            biased;
-            () = self.closed.cancelled() => None,
-            error = self.write_loop(&mut socket) => Some(error),
-        };
-        if let Some(error) = failed {
+        if let Err(error) = self.write_loop(&mut socket).await {
             self.close(error.into());
         }
         let _ = clock::timeout(FAREWELL, socket.shutdown()).await;
     }
 
-    async fn write_loop<W: AsyncWrite + Unpin>(&self, socket: &mut W) -> io::Error {
-        let mut batch = VecDeque::new();
-        loop {
-            self.wait_for_work().await;
+    async fn write_loop<W: AsyncWrite + Unpin>(&self, socket: &mut W) -> io::Result<()> {
+        let mut batch = Batch::default();
+        while self.has_work().await {
             tokio::task::yield_now().await;
-            self.queue.lock().take_into(&mut batch);
-            if let Err(error) = self.write_batch(socket, &mut batch).await {
-                return error;
+            std::mem::swap(&mut self.queue.lock().batch, &mut batch);
+            tokio::select! {
+                // Mostly the socket takes all of it at once, and nobody need ask whether the connection is closed.
+                biased;
+                written = self.write(socket, &mut batch) => written?,
+                () = self.closed.cancelled() => return Ok(()),
             }
+            batch.begin_anew();
         }
+        Ok(())
     }
 
-    async fn wait_for_work(&self) {
-        loop {
-            {
-                let mut queue = self.queue.lock();
-                if !queue.is_empty() {
-                    return;
-                }
-                queue.writer_sleeps = true;
+    /// Returns when something waits to be written, or with false when the connection is closed.
+    async fn has_work(&self) -> bool {
+        poll_fn(|context| {
+            let mut queue = self.queue.lock();
+            if queue.close_reason.is_some() {
+                return Poll::Ready(false);
             }
-            self.work.notified().await;
-        }
+            if !queue.batch.is_empty() {
+                return Poll::Ready(true);
+            }
+            queue.writer = Some(context.waker().clone());
+            Poll::Pending
+        })
+        .await
     }
 
-    async fn write_batch<W: AsyncWrite + Unpin>(
-        &self,
-        socket: &mut W,
-        batch: &mut VecDeque<Bytes>,
-    ) -> io::Result<()> {
-        while let Some(first) = batch.front() {
-            let written = if batch.len() == 1 {
-                socket.write(first).await?
-            } else {
-                let mut slices = [IoSlice::new(&[]); MAX_SLICES];
-                let count = batch.len().min(MAX_SLICES);
-                for (slice, piece) in slices.iter_mut().zip(batch.iter()) {
-                    *slice = IoSlice::new(piece);
-                }
-                socket.write_vectored(&slices[..count]).await?
-            };
+    async fn write<W: AsyncWrite + Unpin>(&self, socket: &mut W, batch: &mut Batch) -> io::Result<()> {
+        while !batch.is_empty() {
+            let written = poll_fn(|context| batch.poll_write(Pin::new(&mut *socket), context)).await?;
             if written == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
-            advance(batch, written);
+            batch.advance(written);
             self.wrote(written);
         }
         // What TLS keeps until it has a record; of plain sockets nothing is kept.
@@ -223,44 +227,63 @@ impl Outbound {
     }
 }
 
-impl Queue {
+impl Batch {
     fn is_empty(&self) -> bool {
-        self.tail.is_empty() && self.pieces.is_empty()
+        self.pieces.is_empty() && self.written == self.tail.len()
     }
 
-    fn append(&mut self, header: &FrameHeader, body: Bytes) {
-        header.encode_into(body.len(), &mut self.tail);
+    fn append(&mut self, header: &FrameHeader, body: &Bytes) {
         if body.len() < LARGE_BODY_BYTES {
-            self.tail.extend_from_slice(&body);
+            self.tail.reserve(HEADER_LEN + body.len());
+            header.encode_into(body.len(), &mut self.tail);
+            self.tail.extend_from_slice(body);
         } else {
-            self.pieces.push_back(self.tail.split().freeze());
-            self.pieces.push_back(body);
+            self.tail.reserve(HEADER_LEN);
+            header.encode_into(body.len(), &mut self.tail);
+            self.pieces.push_back(std::mem::take(&mut self.tail).freeze());
+            self.pieces.push_back(body.clone());
         }
     }
 
-    /// Moves everything to `batch`, which is empty.
-    fn take_into(&mut self, batch: &mut VecDeque<Bytes>) {
-        std::mem::swap(&mut self.pieces, batch);
-        if self.tail.is_empty() {
-            return;
+    /// Writes what `socket` takes now, and tells how many bytes that were.
+    fn poll_write<W: AsyncWrite>(
+        &self,
+        socket: Pin<&mut W>,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<usize>> {
+        let tail = &self.tail[self.written..];
+        if self.pieces.is_empty() {
+            return socket.poll_write(context, tail);
         }
-        let last = self.tail.split().freeze();
-        if last.len() > KEPT_BUFFER_BYTES {
+        let mut slices = [IoSlice::new(&[]); MAX_SLICES];
+        let count = MAX_SLICES.min(self.pieces.len() + 1);
+        let pieces = self.pieces.iter().map(|piece| &piece[..]).chain([tail]);
+        for (slice, piece) in slices.iter_mut().zip(pieces) {
+            *slice = IoSlice::new(piece);
+        }
+        socket.poll_write_vectored(context, &slices[..count])
+    }
+
+    /// The first `written` bytes of what is left are written.
+    fn advance(&mut self, mut written: usize) {
+        while let Some(first) = self.pieces.front_mut() {
+            if written < first.len() {
+                first.advance(written);
+                return;
+            }
+            written -= first.len();
+            self.pieces.pop_front();
+        }
+        self.written += written;
+    }
+
+    /// Takes frames again, now that all are written.
+    fn begin_anew(&mut self) {
+        self.written = 0;
+        self.tail.clear();
+        if self.tail.capacity() > KEPT_BUFFER_BYTES {
             self.tail = BytesMut::new();
         }
-        batch.push_back(last);
-    }
-}
-
-/// Drops the first `written` bytes of `batch`.
-fn advance(batch: &mut VecDeque<Bytes>, mut written: usize) {
-    while let Some(first) = batch.front_mut() {
-        if written < first.len() {
-            first.advance(written);
-            return;
-        }
-        written -= first.len();
-        batch.pop_front();
     }
 }
 

@@ -23,7 +23,7 @@ fn frames(lengths: &[usize]) -> Vec<Frame> {
 
 fn push_all(outbound: &Outbound, frames: &[Frame]) {
     for Frame { header, body } in frames {
-        assert_eq!(outbound.push(header, body.clone(), NO_BOUND), Ok(()));
+        assert_eq!(outbound.push(header, body, NO_BOUND), Ok(()));
     }
 }
 
@@ -96,9 +96,9 @@ fn beyond_the_bound_nothing_is_taken() {
     let outbound = Outbound::new(100);
     let body = Bytes::from(vec![0; 100]);
     assert!(outbound.has_room());
-    assert_eq!(outbound.push(&header(1), body.clone(), 120), Ok(()));
+    assert_eq!(outbound.push(&header(1), &body, 120), Ok(()));
     assert!(!outbound.has_room());
-    assert_eq!(outbound.push(&header(2), body.clone(), 120), Err(PushError::Full));
+    assert_eq!(outbound.push(&header(2), &body, 120), Err(PushError::Full));
     assert_eq!(outbound.buffered(), HEADER_LEN + 100);
 }
 
@@ -125,6 +125,34 @@ async fn a_peer_that_does_not_read_keeps_no_closed_connection() {
         .expect("the socket is given up");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_write_that_the_peer_holds_up_ends_with_the_connection() {
+    let (theirs, _unread) = tokio::io::duplex(1);
+    let outbound = Outbound::new(100);
+    push_all(&outbound, &frames(&[1_000]));
+    let closing = async {
+        while outbound.writes() == 0 {
+            tokio::task::yield_now().await;
+        }
+        outbound.close(CloseReason::Silent);
+    };
+    let writing = clock::timeout(60 * FAREWELL, outbound.write_to(theirs));
+    let (written, ()) = tokio::join!(writing, closing);
+    written.expect("the writer ends");
+}
+
+#[test]
+fn what_was_written_makes_room_for_what_follows() {
+    let (mut batch, body) = (Batch::default(), Bytes::from_static(b"body"));
+    batch.append(&header(1), &body);
+    let place = batch.tail.as_ptr();
+    batch.advance(HEADER_LEN + body.len());
+    assert!(batch.is_empty());
+    batch.begin_anew();
+    batch.append(&header(2), &body);
+    assert_eq!(batch.tail.as_ptr(), place);
+}
+
 #[test]
 fn the_first_reason_for_closing_stays_and_nothing_is_taken_after_it() {
     let outbound = Outbound::new(100);
@@ -132,7 +160,7 @@ fn the_first_reason_for_closing_stays_and_nothing_is_taken_after_it() {
     outbound.close(CloseReason::Local);
     assert_eq!(outbound.close_reason(), Some(CloseReason::Silent));
     assert_eq!(
-        outbound.push(&header(1), Bytes::new(), NO_BOUND),
+        outbound.push(&header(1), &Bytes::new(), NO_BOUND),
         Err(PushError::Closed)
     );
 }

@@ -4,20 +4,21 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::dial::{Dialed, dial};
 use super::link::{Ending, Link};
-use super::lookup::Lookup;
 use super::pending::{Entry, NewCall, Pending, Waiter};
 use super::{Lane, Shared};
 use crate::clock::{self, Instant};
-use crate::net::conn::Wire;
+use crate::net::conn::{Ends, FrameReader, Wire};
 use crate::net::error::{CloseReason, Error};
 use crate::net::frame::{FrameHeader, FrameKind};
 use crate::net::hello::PeerInfo;
 use crate::net::outbound::PushError;
+use crate::tls::socket::Reading;
 
 /// Cancels and credits may exceed the bound on requests by this much before the connection is closed.
 const CONTROL_BYTES: usize = 1 << 20;
@@ -93,28 +94,24 @@ impl ClientConn {
 
     /// Sends a call, or keeps it until the connection stands. The lock is held while the frame is appended, so that
     /// ids, calls and frames have one order.
-    pub(super) fn submit(&self, call: NewCall) -> Result<u64, Refused> {
-        let NewCall {
-            method,
-            body,
-            deadline,
-            waiter,
-        } = call;
+    pub(super) fn submit(&self, call: NewCall, now: Instant) -> Result<u64, Refused> {
         let (id, alarm_moved) = {
             let mut table = self.table.lock();
             if matches!(table.phase, Phase::Leaving { .. } | Phase::Ended) {
-                return Err(Refused::Ended(NewCall {
-                    method,
-                    body,
-                    deadline,
-                    waiter,
-                }));
+                return Err(Refused::Ended(call));
             }
+            let NewCall {
+                method,
+                body,
+                deadline,
+                waiter,
+            } = call;
             if table.pending.len() >= self.shared.config.max_calls {
                 return Err(Refused::Failed(waiter, self.queue_full()));
             }
             let (id, alarm_moved) = table.pending.insert(waiter, deadline);
-            if let Err(error) = self.enqueue(&mut table, id, method, body.clone(), deadline)
+            let header = self.request_header(id, method, deadline, now);
+            if let Err(error) = self.enqueue(&mut table, &header, &body)
                 && let Some(Entry { waiter, .. }) = table.pending.remove(id)
             {
                 return Err(match error {
@@ -169,46 +166,61 @@ impl ClientConn {
     pub(super) async fn run(self: Arc<Self>, link: Arc<Link>) {
         let end = End { conn: self, link };
         let conn = &end.conn;
-        let reason = tokio::select! {
+        let mut ends = conn.ends();
+        let dialed = tokio::select! {
             biased;
-            reason = conn.live(end.link.lookup()) => reason,
-            () = conn.wire.outbound.closed().cancelled() => CloseReason::Local,
-            () = conn.watch_deadlines() => CloseReason::Local,
-            () = conn.shared.closed.cancelled() => CloseReason::Local,
+            dialed = dial(&conn.addr, end.link.lookup(), &conn.shared) => dialed,
+            Some(reason) = ends.next() => return conn.close(reason),
         };
+        let Some(mut reader) = conn.begin(dialed) else {
+            return conn.close(CloseReason::Local);
+        };
+        ends.push(Box::pin(conn.wire.keep_alive(conn.shared.config.keep_alive)));
+        let reason = conn.wire.carry(&mut reader, conn.as_ref(), ends).await;
         conn.close(reason);
     }
 
-    async fn live(self: &Arc<Self>, lookup: &Lookup) -> CloseReason {
-        let Dialed {
-            mut reader,
-            writer,
-            peer,
-        } = match dial(&self.addr, lookup, &self.shared).await {
+    /// What may end the connection besides the peer, from the first attempt to dial on.
+    #[inline(never)]
+    fn ends(&self) -> Ends<'_> {
+        let ends = Ends::new();
+        ends.push(Box::pin(self.wire.closed()));
+        ends.push(Box::pin(async move {
+            self.watch_deadlines().await;
+            CloseReason::Local
+        }));
+        ends.push(Box::pin(async move {
+            self.shared.closed.cancelled().await;
+            CloseReason::Local
+        }));
+        ends
+    }
+
+    /// Begins to write once the connection stands, and tells what to read from. What happens once is out of line: see [`dial`].
+    #[inline(never)]
+    fn begin(self: &Arc<Self>, dialed: Result<Dialed, Error>) -> Option<FrameReader<Reading>> {
+        let Dialed { reader, writer, peer } = match dialed {
             Ok(dialed) => dialed,
             Err(error) => {
                 tracing::debug!(addr = %self.addr, lane = ?self.lane, %error, "no connection");
                 self.table.lock().phase = Phase::Opening { failed: Some(error) };
-                return CloseReason::Local;
+                return None;
             }
         };
         tracing::debug!(addr = %self.addr, lane = ?self.lane, role = ?peer.role, name = peer.name, "connected");
         self.open(peer);
         let conn = self.clone();
         tokio::spawn(async move { conn.wire.outbound.write_to(writer).await });
-        tokio::select! {
-            biased;
-            reason = self.wire.read_frames(&mut reader, self.as_ref()) => reason,
-            reason = self.wire.keep_alive(self.shared.config.keep_alive) => reason,
-        }
+        Some(reader)
     }
 
     /// The connection stands: sends what was called meanwhile.
     fn open(&self, peer: PeerInfo) {
         self.shared.leases.note(&peer);
+        let now = clock::now();
         let mut table = self.table.lock();
         table.phase = Phase::Open {
-            since: clock::now(),
+            since: now,
             peer: Arc::new(peer),
         };
         table.unsent_bytes = 0;
@@ -221,38 +233,32 @@ impl ClientConn {
             else {
                 continue;
             };
-            let header = self.request_header(id, method, *deadline);
+            let header = self.request_header(id, method, *deadline, now);
             // The bound held when the calls came; a connection that is closed already is torn down next.
-            let _ = self.wire.outbound.push(&header, body, usize::MAX);
+            let _ = self.wire.outbound.push(&header, &body, usize::MAX);
         }
     }
 
-    fn enqueue(
-        &self,
-        table: &mut Table,
-        id: u64,
-        method: u16,
-        body: Bytes,
-        deadline: Instant,
-    ) -> Result<(), PushError> {
+    fn enqueue(&self, table: &mut Table, header: &FrameHeader, body: &Bytes) -> Result<(), PushError> {
         let bound = self.shared.config.max_queued_bytes;
         if !matches!(table.phase, Phase::Opening { .. }) {
-            return self
-                .wire
-                .outbound
-                .push(&self.request_header(id, method, deadline), body, bound);
+            return self.wire.outbound.push(header, body, bound);
         }
         // Calls that are given up stay among the unsent, so their number has a bound of its own.
         if table.unsent_bytes >= bound || table.unsent.len() >= self.shared.config.max_calls {
             return Err(PushError::Full);
         }
         table.unsent_bytes += body.len();
-        table.unsent.push_back(Unsent { id, method, body });
+        table.unsent.push_back(Unsent {
+            id: header.request_id,
+            method: header.method,
+            body: body.clone(),
+        });
         Ok(())
     }
 
-    fn request_header(&self, id: u64, method: u16, deadline: Instant) -> FrameHeader {
-        let left = deadline.saturating_duration_since(clock::now()).as_millis();
+    fn request_header(&self, id: u64, method: u16, deadline: Instant, now: Instant) -> FrameHeader {
+        let left = deadline.saturating_duration_since(now).as_millis();
         // 0 would mean no deadline at all.
         let deadline_ms = u32::try_from(left).unwrap_or(u32::MAX).max(1);
         FrameHeader {
@@ -291,13 +297,15 @@ impl ClientConn {
     }
 
     fn expire(&self, now: Instant) {
-        let (sent, expired) = {
+        let (sent, late, expired) = {
             let mut table = self.table.lock();
             (
                 !matches!(table.phase, Phase::Opening { .. }),
+                table.pending.late(now),
                 table.pending.expire(now),
             )
         };
+        late.iter().for_each(|caller| caller.late());
         for (id, entry) in expired {
             if sent && matches!(entry.waiter, Waiter::Stream(_)) {
                 self.wire.push(FrameKind::Cancel, id, Bytes::new());

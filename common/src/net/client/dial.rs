@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use futures::future::BoxFuture;
 use tokio::io::AsyncWriteExt;
 
 use super::Shared;
@@ -23,16 +24,24 @@ pub(super) struct Dialed {
     pub(super) peer: PeerInfo,
 }
 
-/// Connects to `addr` and introduces this process, within the configured time.
-pub(super) async fn dial(addr: &Arc<str>, lookup: &Lookup, shared: &Shared) -> Result<Dialed, Error> {
-    let timeout = shared.config.connect_timeout;
-    match clock::timeout(timeout, connect(addr, lookup, shared)).await {
-        Ok(dialed) => dialed,
-        Err(_) => Err(unreachable(
-            addr,
-            format_args!("no connection within {timeout:?}"),
-        )),
-    }
+/// Connects to `addr` and introduces this process, within the configured time. Boxed here, out of line: a handshake takes far more
+/// of the stack than a connection's frames, which would else lie below it.
+#[inline(never)]
+pub(super) fn dial<'a>(
+    addr: &'a Arc<str>,
+    lookup: &'a Lookup,
+    shared: &'a Shared,
+) -> BoxFuture<'a, Result<Dialed, Error>> {
+    Box::pin(async move {
+        let timeout = shared.config.connect_timeout;
+        match clock::timeout(timeout, connect(addr, lookup, shared)).await {
+            Ok(dialed) => dialed,
+            Err(_) => Err(unreachable(
+                addr,
+                format_args!("no connection within {timeout:?}"),
+            )),
+        }
+    })
 }
 
 async fn connect(addr: &Arc<str>, lookup: &Lookup, shared: &Shared) -> Result<Dialed, Error> {

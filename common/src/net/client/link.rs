@@ -67,7 +67,8 @@ impl Link {
 
     /// Sends a call, or fails it. Tells the connection and the id that it went by.
     pub(super) fn submit(self: &Arc<Self>, mut call: NewCall) -> Option<(Arc<ClientConn>, u64)> {
-        if let Err(error) = check(&call) {
+        let now = clock::now();
+        if let Err(error) = check(&call, now) {
             call.waiter.finish(Err(error));
             return None;
         }
@@ -80,7 +81,7 @@ impl Link {
                     return None;
                 }
             };
-            match conn.submit(call) {
+            match conn.submit(call, now) {
                 Ok(id) => return Some((conn, id)),
                 Err(Refused::Failed(waiter, error)) => {
                     waiter.finish(Err(error));
@@ -168,11 +169,11 @@ impl Link {
     }
 }
 
-fn check(call: &NewCall) -> Result<(), Error> {
+fn check(call: &NewCall, now: Instant) -> Result<(), Error> {
     if call.body.len() > MAX_BODY_BYTES {
         return Err(Error::TooLarge { len: call.body.len() });
     }
-    if call.deadline <= clock::now() {
+    if call.deadline <= now {
         return Err(Error::DeadlineExceeded { sent: false });
     }
     Ok(())

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::net::tcp::TcpStream;
 use bytes::{Buf, Bytes, BytesMut};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::OwnedSemaphorePermit;
@@ -17,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::reply::{Flow, Reply};
 use super::{Arrival, ConnId, Context, Request};
 use crate::clock;
-use crate::net::conn::{Endpoint, FrameReader, Wire};
+use crate::net::conn::{Endpoint, Ends, FrameReader, Wire};
 use crate::net::error::{CloseReason, ErrorCode};
 use crate::net::frame::{Frame, FrameHeader, FrameKind};
 use crate::net::hello::{PeerInfo, Role, admit};
@@ -56,9 +57,7 @@ pub(super) async fn run(
         Ok(Err(reason)) => return tracing::warn!(%addr, %reason, "connection refused"),
         Err(_) => return tracing::debug!(%addr, "connection closed: no hello came"),
     };
-    let conn = Arc::new(ServerConn::new(context, id, peer, proven));
-    let session = Session(conn.clone());
-    tokio::spawn(async move { conn.wire.outbound.write_to(writer).await });
+    let session = Session::begin(ServerConn::new(context, id, peer, proven), writer);
     session.serve(reader, stopping).await;
 }
 
@@ -73,19 +72,27 @@ struct Entered {
     seat: OwnedSemaphorePermit,
 }
 
-/// Secures the connection and exchanges hellos.
-async fn enter(context: &Context, socket: TcpStream, addr: SocketAddr) -> Result<Entered, GreetError> {
-    socket.set_nodelay(true).map_err(CloseReason::from)?;
-    let (socket, identity) = Socket::accept(socket, context.config.tls.as_ref(), Side::Rpc).await?;
-    let (reader, mut writer) = socket.split();
-    let mut reader = FrameReader::new(reader);
-    let (peer, seat) = greet(context, &mut reader, &mut writer, (addr, identity.as_ref())).await?;
-    Ok(Entered {
-        reader,
-        writer,
-        peer: Arc::new(peer),
-        proven: identity.is_some(),
-        seat,
+/// Secures the connection and exchanges hellos. Boxed here, out of line: a handshake takes far more of the stack than a connection's
+/// requests, which would else lie below it.
+#[inline(never)]
+fn enter(
+    context: &Context,
+    socket: TcpStream,
+    addr: SocketAddr,
+) -> BoxFuture<'_, Result<Entered, GreetError>> {
+    Box::pin(async move {
+        socket.set_nodelay(true).map_err(CloseReason::from)?;
+        let (socket, identity) = Socket::accept(socket, context.config.tls.as_ref(), Side::Rpc).await?;
+        let (reader, mut writer) = socket.split();
+        let mut reader = FrameReader::new(reader);
+        let (peer, seat) = greet(context, &mut reader, &mut writer, (addr, identity.as_ref())).await?;
+        Ok(Entered {
+            reader,
+            writer,
+            peer: Arc::new(peer),
+            proven: identity.is_some(),
+            seat,
+        })
     })
 }
 
@@ -272,13 +279,15 @@ impl ServerConn {
         }
         self.requests.fetch_add(1, Ordering::Relaxed);
         self.request_bytes.fetch_add(body.len(), Ordering::Relaxed);
+        let arrived = clock::now();
         let left = Duration::from_millis(u64::from(header.deadline_ms));
         let reply = Reply::new(self.clone(), header.request_id, body.len());
         let request = Request {
             conn: self.id,
             peer: self.peer.clone(),
             method: header.method,
-            deadline: (!left.is_zero()).then(|| clock::now() + left),
+            arrived,
+            deadline: (!left.is_zero()).then(|| arrived + left),
             body,
         };
         self.context.service.call(request, reply);
@@ -322,25 +331,37 @@ impl fmt::Debug for ServerConn {
 struct Session(Arc<ServerConn>);
 
 impl Session {
-    /// Reads until the peer leaves, breaks the protocol or falls silent, or until the server has shut down.
-    async fn serve<R: AsyncRead + Unpin>(&self, mut reader: FrameReader<R>, stopping: CancellationToken) {
+    /// Begins to write to the peer. What happens once is out of line: see [`enter`].
+    #[inline(never)]
+    fn begin(conn: ServerConn, writer: Writing) -> Self {
+        let conn = Arc::new(conn);
+        let session = Self(conn.clone());
+        tokio::spawn(async move { conn.wire.outbound.write_to(writer).await });
+        session
+    }
+
+    /// What may end the connection besides the peer.
+    #[inline(never)]
+    fn ends(&self, stopping: CancellationToken) -> Ends<'_> {
         let conn = &self.0;
         let config = &conn.context.config;
-        let leave = async {
+        let ends = Ends::new();
+        ends.push(Box::pin(conn.wire.closed()));
+        ends.push(Box::pin(conn.wire.keep_alive(config.keep_alive)));
+        ends.push(Box::pin(async move {
             stopping.cancelled().await;
             conn.say_goodbye();
             // The peer closes when it has all its answers.
             clock::sleep(config.grace).await;
-        };
-        let reason = tokio::select! {
-            biased;
-            reason = conn.wire.read_frames(&mut reader, self) => reason,
-            () = conn.wire.outbound.closed().cancelled() => {
-                conn.wire.outbound.close_reason().unwrap_or(CloseReason::Local)
-            }
-            reason = conn.wire.keep_alive(config.keep_alive) => reason,
-            () = leave => CloseReason::Local,
-        };
+            CloseReason::Local
+        }));
+        ends
+    }
+
+    /// Reads until the peer leaves, breaks the protocol or falls silent, or until the server has shut down.
+    async fn serve<R: AsyncRead + Unpin>(&self, mut reader: FrameReader<R>, stopping: CancellationToken) {
+        let conn = &self.0;
+        let reason = conn.wire.carry(&mut reader, self, self.ends(stopping)).await;
         let peer = &conn.peer;
         if reason.is_violation() {
             tracing::warn!(role = ?peer.role, name = peer.name, addr = ?peer.addr, %reason, "connection closed");

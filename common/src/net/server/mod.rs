@@ -39,6 +39,8 @@ pub struct Request {
     pub peer: Arc<PeerInfo>,
     /// Which operation.
     pub method: u16,
+    /// When it was read.
+    pub arrived: Instant,
     /// When the caller stops waiting. For a stream: until it must have begun.
     pub deadline: Option<Instant>,
     /// The operation's arguments. A slice of a read buffer: copy what is kept for long.
