@@ -23,15 +23,13 @@ const MEMBERSHIP: u8 = 2;
 
 /// Length of the fixed part.
 const FIXED_BYTES: usize = 2 + 4 * 8;
-/// Longest varint.
-const MAX_VARINT_BYTES: usize = 10;
 /// Shortest entry: a term and a kind.
 const MIN_ENTRY_BYTES: usize = 2;
 
 impl Append {
     /// Encodes the message. Commands are copied as they are.
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(self.size_bound());
+        let mut out = BytesMut::with_capacity(self.encoded_len());
         let flags = if self.prev.is_some() { HAS_PREV } else { 0 }
             | if self.commit.is_some() { HAS_COMMIT } else { 0 };
         out.put_u8(VERSION);
@@ -122,14 +120,13 @@ impl Append {
         fits && rising && term <= self.term
     }
 
-    fn size_bound(&self) -> usize {
-        let entries = self.entries.iter().map(|entry| match &entry.payload {
-            Payload::Blank => MAX_VARINT_BYTES + 1,
-            Payload::Command(bytes) => 2 * MAX_VARINT_BYTES + 1 + bytes.len(),
-            // An estimate: these are rare and small.
-            Payload::Membership(_) => 256,
-        });
-        FIXED_BYTES + 5 * MAX_VARINT_BYTES + entries.sum::<usize>()
+    /// Length of the message. Exact unless it has a membership: with room to spare, too, it would take a second allocation.
+    fn encoded_len(&self) -> usize {
+        let ids = [self.prev, self.commit].into_iter().flatten();
+        let ids = ids.map(|id| varint_len(id.term) + varint_len(id.index));
+        let count = varint_len(self.entries.len() as u64);
+        let entries = self.entries.iter().map(entry_len);
+        FIXED_BYTES + ids.sum::<usize>() + count + entries.sum::<usize>()
     }
 }
 
@@ -153,6 +150,17 @@ fn put_entry(out: &mut BytesMut, entry: &Entry) {
             out.put_slice(&bytes);
         }
     }
+}
+
+/// What [`put_entry`] writes, bytes.
+fn entry_len(entry: &Entry) -> usize {
+    let payload = match &entry.payload {
+        Payload::Blank => 0,
+        Payload::Command(bytes) => varint_len(bytes.len() as u64) + bytes.len(),
+        // An estimate: these are rare and small.
+        Payload::Membership(_) => 256,
+    };
+    varint_len(entry.term) + 1 + payload
 }
 
 fn get_entry(body: &mut Bytes) -> Result<Entry, DecodeError> {
@@ -180,6 +188,12 @@ fn put_varint(out: &mut BytesMut, mut value: u64) {
         value >>= 7;
     }
     out.put_u8(value as u8);
+}
+
+/// What [`put_varint`] writes, bytes: one for every seven bits.
+fn varint_len(value: u64) -> usize {
+    let bits = u64::BITS - (value | 1).leading_zeros();
+    bits.div_ceil(7) as usize
 }
 
 fn get_varint(body: &mut Bytes) -> Result<u64, DecodeError> {

@@ -135,6 +135,14 @@ proptest! {
     }
 
     #[test]
+    fn an_append_takes_one_allocation(append in append()) {
+        let mut append = append;
+        append.entries.retain(|entry| !matches!(entry.payload, Payload::Membership(_)));
+        let body: Vec<u8> = append.encode().into();
+        prop_assert_eq!(body.capacity(), body.len(), "neither grown nor with room to spare");
+    }
+
+    #[test]
     fn a_cut_or_padded_append_is_malformed(append in append(), cut: prop::sample::Index, padding: u8) {
         let body = append.encode();
         prop_assert!(Append::decode(body.slice(..cut.index(body.len()))).is_err());

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use openraft::{Config, ConfigError, SnapshotPolicy};
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::limits::{LogEntries, log_entries};
 
@@ -95,10 +96,19 @@ impl RaftTimings {
             backoff: "50ms 100ms 200ms ...1s".to_owned(),
             // Made ready for every group, and used by none without openraft's statistics: 147 kB by default.
             log_stage_capacity: Some(1),
+            // Else a state machine's task would only take turns with its core.
+            apply_at_once: Some(has_one_thread()),
+            // Where thousands of groups take turns, each wake-up finds its group in no cache.
+            quiet_disk: Some(true),
             ..Config::default()
         }
         .validate()
     }
+}
+
+/// Whether all groups run on the thread that this is called on.
+fn has_one_thread() -> bool {
+    Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::CurrentThread)
 }
 
 fn millis(duration: Duration) -> u64 {
@@ -119,6 +129,18 @@ mod tests {
         );
         assert_eq!(config.enable_pre_vote, Some(true));
         assert_eq!(config.enable_leader_restore, Some(false));
+    }
+
+    #[tokio::test]
+    async fn a_core_applies_entries_itself_where_there_is_one_thread() {
+        let applies_at_once = || RaftTimings::default().config().expect("valid").apply_at_once;
+        assert_eq!(applies_at_once(), Some(true));
+        let elsewhere = std::thread::scope(|scope| scope.spawn(applies_at_once).join());
+        assert_eq!(
+            elsewhere.expect("no panic"),
+            Some(false),
+            "no runtime, or another"
+        );
     }
 
     #[test]

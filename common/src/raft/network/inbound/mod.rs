@@ -141,6 +141,7 @@ where
     /// Serves a request whose method [`is_raft`]; refuses any other. Never blocks. Must be called in a tokio runtime, and
     /// for the requests of one connection in their order: [`net::Service::call`](crate::net::Service::call) is.
     pub fn handle(&self, request: Request, reply: Reply) {
+        // All but appends are out of line. They make tasks, which pass over the stack on their way: that took 27 kB below every append.
         match request.method {
             method::RAFT_APPEND => self.append(request, reply),
             method::RAFT_VOTE => self.vote(&request, reply),
@@ -172,6 +173,7 @@ where
         appends::submit(&raft, rpc, reply);
     }
 
+    #[inline(never)]
     fn vote(&self, request: &Request, reply: Reply) {
         let message: VoteRequest = match proto::decode(&request.body) {
             Ok(message) => message,
@@ -196,6 +198,7 @@ where
         }
     }
 
+    #[inline(never)]
     fn transfer(&self, request: &Request, reply: Reply) {
         let message: Transfer = match proto::decode(&request.body) {
             Ok(message) => message,
@@ -216,6 +219,7 @@ where
         });
     }
 
+    #[inline(never)]
     fn heartbeats(&self, request: &Request, reply: Reply) {
         let message = match heartbeats::read(&request.body) {
             Ok(message) => message,
@@ -237,6 +241,7 @@ where
         });
     }
 
+    #[inline(never)]
     fn snapshot(&self, request: &Request, reply: Reply) {
         let message = match proto::decode(&request.body) {
             Ok(message) => message,

@@ -3,6 +3,8 @@
 //! One [`Outbound`] serves the process. A group has a [`GroupNetwork`], which makes a [`PeerReplica`] for every use that
 //! openraft has for a peer: replication, heartbeats, votes, a snapshot.
 
+mod answer;
+mod direct;
 mod failure;
 mod heartbeats;
 mod horizon;
@@ -16,8 +18,9 @@ mod spares;
 
 use std::sync::Arc;
 
-use openraft::network::RaftNetworkFactory;
+use openraft::network::{DirectAppend, RaftNetworkFactory};
 
+use self::direct::DirectLine;
 pub use self::horizon::Horizon;
 pub use self::hush::Hush;
 pub use self::news::{COMMIT_TOLD_WITHIN, Patience};
@@ -110,6 +113,17 @@ impl GroupNetwork {
         self.horizon.clone()
     }
 
+    fn peer(&self, target: ReplicaId, node: &Node) -> PeerReplica {
+        PeerReplica::new(
+            self.shared.clone(),
+            self.route(target),
+            node.store,
+            self.may_wait,
+            self.spares.clone(),
+            self.horizon.clone(),
+        )
+    }
+
     fn route(&self, to: ReplicaId) -> Route {
         Route {
             range: self.range,
@@ -123,14 +137,13 @@ impl RaftNetworkFactory<TypeConfig> for GroupNetwork {
     type Network = PeerReplica;
 
     async fn new_client(&mut self, target: ReplicaId, node: &Node) -> PeerReplica {
-        PeerReplica::new(
-            self.shared.clone(),
-            self.route(target),
-            node.store,
-            self.may_wait,
-            self.spares.clone(),
-            self.horizon.clone(),
-        )
+        self.peer(target, node)
+    }
+
+    fn direct_append(&mut self, to: ReplicaId, node: &Node) -> Option<Arc<dyn DirectAppend<TypeConfig>>> {
+        let peer = self.peer(to, node);
+        let line = DirectLine::new(peer, to, self.may_wait, self.spares.clone());
+        Some(Arc::new(line))
     }
 
     async fn new_heartbeat_client(&mut self, target: ReplicaId, node: &Node) -> PeerReplica {

@@ -158,6 +158,11 @@ impl Pace {
         self.duty.is_some_and(|(duty, _)| duty == Duty::Covered)
     }
 
+    /// Whether that it has taken entries once more is no news here.
+    pub(super) fn is_settled(&self) -> bool {
+        self.serves && self.duty.is_some_and(|(duty, _)| duty != Duty::Spare)
+    }
+
     /// It fails, is late or has yet to catch up: has the spares stand in if that is up to them.
     pub(super) fn fails(&mut self, now: Instant) {
         if self.is_covered() {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::{FutureExt, Stream};
 use openraft::base::{BoxFuture, BoxStream, OptionalSend};
 use openraft::error::{RPCError, ReplicationClosed, StreamingError};
-use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkV2};
+use openraft::network::{Acknowledge, Backoff, RPCOption, RPCTypes, RaftNetworkV2};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
@@ -19,19 +19,20 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 
+use super::answer::{Answer, Awaited};
 use super::failure::Failure;
 use super::heartbeats::BeatLine;
 use super::horizon::Horizon;
 use super::hush::Hush;
 use super::news::{News, Patience};
 use super::pace::Pace;
-use super::pipeline::{Line, Pipeline};
+use super::pipeline::{LATE, Line, Outcome, Pipeline};
 use super::snapshot::SendError;
 use super::spares::Spares;
 use super::{Shared, snapshot};
-use crate::clock;
+use crate::clock::{self, Instant};
 use crate::ids::StoreId;
-use crate::net::{Call, Lane, Peer};
+use crate::net::{Call, Caller, Lane, Peer};
 use crate::proto::raft::{Appended, Refusal, Route, TransferAnswer, VoteAnswer};
 use crate::proto::{self, method};
 use crate::raft::network::convert;
@@ -60,6 +61,8 @@ pub struct PeerReplica {
 pub(super) enum AppendCall {
     /// Sent by itself.
     Sent(Call),
+    /// The same, with the group's core told of a success.
+    Told(Awaited),
     /// Waiting with other groups' heartbeats, or sent with them.
     Gathered(oneshot::Receiver<Result<Appended, Failure>>),
     /// Not sent; taken by the first poll.
@@ -104,7 +107,11 @@ impl PeerReplica {
         }
     }
 
-    fn try_append(&mut self, rpc: AppendEntriesRequest<TypeConfig>) -> Result<(AppendCall, usize), Failure> {
+    fn try_append(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+        acknowledge: Option<Acknowledge>,
+    ) -> Result<(AppendCall, usize), Failure> {
         if let Some(beats) = &self.beats
             && let Some(beat) = convert::beat(self.route, &rpc)
         {
@@ -116,6 +123,11 @@ impl PeerReplica {
         if self.spares.leaves_alone(self.route.to) {
             return Err(Failure::LeftAlone);
         }
+        if let Some((acknowledge, last)) = acknowledge.zip(rpc.entries.last()) {
+            let answer = Answer::new(last.log_id.index, acknowledge);
+            let len = self.append_for(rpc, clock::now(), answer.clone())?;
+            return Ok((AppendCall::Told(Awaited(answer)), len));
+        }
         let body = convert::append(self.route, rpc)?.encode();
         let deadline = clock::now() + self.shared.timings.append_timeout;
         let len = body.len();
@@ -124,6 +136,22 @@ impl PeerReplica {
             AppendCall::Sent(self.peer()?.call(method::RAFT_APPEND, body, deadline)),
             len,
         ))
+    }
+
+    /// Sends an append at `sent`, which is now, and has `caller` told what comes of it. Returns its length on the wire.
+    pub(super) fn append_for(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+        sent: Instant,
+        caller: Arc<dyn Caller>,
+    ) -> Result<usize, Failure> {
+        let body = convert::append(self.route, rpc)?.encode();
+        let deadline = sent + self.shared.timings.append_timeout;
+        let len = body.len();
+        self.shared.sent.append.increment(1);
+        self.peer()?
+            .call_for(method::RAFT_APPEND, body, deadline, sent + LATE, caller);
+        Ok(len)
     }
 
     /// The peer on the fast lane, at its present address.
@@ -182,9 +210,19 @@ impl PeerReplica {
 impl Line for PeerReplica {
     type Call = AppendCall;
 
-    fn append(&mut self, rpc: AppendEntriesRequest<TypeConfig>) -> (AppendCall, usize) {
-        self.try_append(rpc)
+    fn append(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+        acknowledge: Option<Acknowledge>,
+    ) -> (AppendCall, usize) {
+        self.try_append(rpc, acknowledge)
             .unwrap_or_else(|failure| (AppendCall::Failed(Some(failure)), 0))
+    }
+
+    fn hear(call: &mut AppendCall) {
+        if let AppendCall::Told(answer) = call {
+            answer.hear();
+        }
     }
 
     fn failed(&self, failure: Failure) -> RPCError<TypeConfig> {
@@ -202,14 +240,18 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let appended = self.append(rpc).0.await.map_err(|failure| self.failed(failure))?;
+        let call = self.append(rpc, None).0;
+        let appended = match call.await.map_err(|failure| self.failed(failure))? {
+            Outcome::Answered(appended) => appended,
+            Outcome::Told => Appended::Success,
+        };
         Ok(convert::from_appended(appended))
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> BoxFuture<
         's,
         Result<
@@ -220,12 +262,14 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        let news = News::new(self.may_wait, self.shared.timings.heartbeat);
+        let acknowledge = option.acknowledge().cloned();
+        let news = News::new(self.may_wait, self.shared.timings.heartbeat, option);
         let gather = self.shared.timings.spare_gather;
         let first = Duration::from_micros(clock::random_below(gather.as_micros() as u64));
         let pace = Pace::new(self.spares.clone(), self.route.to, gather).at_first(first);
         let horizon = self.horizon.clone();
-        let pipeline: BoxStream<'s, _> = Box::pin(Pipeline::new(self, input, news, pace, horizon));
+        let pipeline = Pipeline::new(self, input, news, pace, horizon).acknowledging(acknowledge);
+        let pipeline: BoxStream<'s, _> = Box::pin(pipeline);
         Box::pin(async move { Ok(pipeline) })
     }
 
@@ -294,19 +338,21 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
 }
 
 impl Future for AppendCall {
-    type Output = Result<Appended, Failure>;
+    type Output = Result<Outcome, Failure>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Poll::Ready(match &mut *self {
+        let appended = match &mut *self {
+            Self::Told(answer) => return answer.poll_unpin(context),
             Self::Sent(call) => ready!(call.poll_unpin(context))
                 .map_err(Failure::from)
                 .and_then(read_appended),
             Self::Gathered(answer) => ready!(answer.poll_unpin(context)).unwrap_or(Err(Failure::Stopped)),
             Self::Failed(failure) => Err(failure.take().unwrap_or(Failure::Stopped)),
-        })
+        };
+        Poll::Ready(appended.map(Outcome::Answered))
     }
 }
 
-fn read_appended(answer: Bytes) -> Result<Appended, Failure> {
+pub(super) fn read_appended(answer: Bytes) -> Result<Appended, Failure> {
     proto::decode::<Result<Appended, Refusal>>(&answer)?.map_err(Failure::from)
 }

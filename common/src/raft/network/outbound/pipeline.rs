@@ -1,9 +1,10 @@
 //! A stream of appends with several under way, of which a commit is told in passing.
 //!
 //! With nothing else to send, openraft tells each follower of every commit in an append without entries. Under load that
-//! nearly doubles the messages, so such an append is held back here, and is dropped when one with entries comes, which
-//! carries the same news or newer. (etcd's raft tells of every commit at once; TiKV has its own wait for the next entry or
-//! heartbeat, `skip_bcast_commit`, but for those of entries that change a region.)
+//! nearly doubles the messages. So openraft is [asked](News::ask) for one only when a commit has waited for long, unless it
+//! matters: then such an append is held back here, and is dropped when one with entries comes, which carries the same news or
+//! newer. (etcd's raft tells of every commit at once; TiKV has its own wait for the next entry or heartbeat,
+//! `skip_bcast_commit`, but for those of entries that change a region.)
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 use futures::{FutureExt, Stream, StreamExt};
 use openraft::error::RPCError;
+use openraft::network::Acknowledge;
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 
 use super::failure::Failure;
@@ -31,7 +33,7 @@ const MAX_IN_FLIGHT: usize = 32;
 const MAX_BYTES_IN_FLIGHT: usize = 4 * 1024 * 1024;
 
 /// An answer that a majority waits for is late after so long, many times what followers take under load: a spare stands in.
-const LATE: Duration = Duration::from_millis(100);
+pub(super) const LATE: Duration = Duration::from_millis(100);
 
 /// Sends the appends of `input` and yields what those that were sent achieved, in order. Ends with the input, or after the
 /// first result that is no success: what follows then belongs to a log that the follower does not have.
@@ -48,29 +50,50 @@ pub(super) struct Pipeline<'s, L: Line, S> {
     doubt: Pin<Box<clock::Sleep>>,
     /// An append without entries that is held back, and until when.
     held: Option<(AppendEntriesRequest<TypeConfig>, Instant)>,
-    /// Rings then, or before: what is held is mostly dropped, and setting an alarm anew for each costs more than one that
-    /// rings in vain now and then.
+    /// Rings then, or when the input has to be asked for a commit, or before: entries mostly come first, and setting an alarm anew for
+    /// each costs more than one that rings in vain now and then.
     alarm: Pin<Box<clock::Sleep>>,
     in_flight: VecDeque<Flight<L::Call>>,
     bytes_in_flight: usize,
+    /// Tells the group's core of successes past this stream.
+    acknowledge: Option<Acknowledge>,
     over: bool,
 }
 
 /// Where appends go.
 pub(super) trait Line {
     /// An append under way.
-    type Call: Future<Output = Result<Appended, Failure>> + Unpin;
+    type Call: Future<Output = Result<Outcome, Failure>> + Unpin;
 
-    /// Sends an append, now: what is sent first arrives first. Tells its length on the wire, too.
-    fn append(&mut self, rpc: AppendEntriesRequest<TypeConfig>) -> (Self::Call, usize);
+    /// Sends an append, now: what is sent first arrives first. Tells its length on the wire, too. With `acknowledge`, the core is told of a
+    /// success, and whoever has polled the call is woken for anything else, and when the answer is [late](LATE).
+    fn append(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+        acknowledge: Option<Acknowledge>,
+    ) -> (Self::Call, usize);
+
+    /// Has whoever polls such a call next woken for a success, too.
+    fn hear(call: &mut Self::Call);
 
     /// Notes a failed append and puts it into openraft's words.
     fn failed(&self, failure: Failure) -> RPCError<TypeConfig>;
 }
 
+/// What a follower's answer is to the stream.
+#[derive(Debug)]
+pub(super) enum Outcome {
+    /// Full success, of which the core has been told.
+    Told,
+    /// To be handed on.
+    Answered(Appended),
+}
+
 /// One append without an answer.
 struct Flight<C> {
     call: C,
+    /// Whether the core is told of a success, and this stream when the answer is late.
+    is_told: bool,
     sent: Instant,
     bytes: usize,
     prev: Option<LogId>,
@@ -99,17 +122,32 @@ where
             alarm: Box::pin(clock::sleep(BRIEF)),
             in_flight,
             bytes_in_flight: 0,
+            acknowledge: None,
             over: false,
         }
     }
 
-    /// Sends what the input has, as far as the bounds allow.
+    /// Has the core told of successes past this stream, where they say nothing to it.
+    pub(super) fn acknowledging(self, acknowledge: Option<Acknowledge>) -> Self {
+        Self { acknowledge, ..self }
+    }
+
+    /// Sends what is to be sent now.
     fn send_ready(&mut self, context: &mut Context<'_>) {
-        while !self.input_ended
-            && !self.rests(context)
-            && self.in_flight.len() < MAX_IN_FLIGHT
-            && (self.in_flight.is_empty() || self.bytes_in_flight < MAX_BYTES_IN_FLIGHT)
-        {
+        self.take_input(context);
+        while self.is_due(context) {
+            if let Some((rpc, _)) = self.held.take() {
+                self.send(rpc);
+            } else {
+                self.news.ask();
+                self.take_input(context);
+            }
+        }
+    }
+
+    /// Sends what the input has, as far as the bounds allow.
+    fn take_input(&mut self, context: &mut Context<'_>) {
+        while !self.input_ended && !self.rests(context) && self.has_room() {
             match self.input.poll_next_unpin(context) {
                 Poll::Ready(Some(rpc)) if rpc.entries.is_empty() => self.hold_back(rpc),
                 Poll::Ready(Some(rpc)) => {
@@ -120,11 +158,18 @@ where
                 Poll::Pending => break,
             }
         }
-        if self.is_due(context)
-            && let Some((rpc, _)) = self.held.take()
-        {
-            self.send(rpc);
-        }
+    }
+
+    /// Whether the bounds allow another append.
+    fn has_room(&self) -> bool {
+        self.in_flight.len() < MAX_IN_FLIGHT
+            && (self.in_flight.is_empty() || self.bytes_in_flight < MAX_BYTES_IN_FLIGHT)
+    }
+
+    /// Whether something waits for the answer to the oldest append, whatever that is: room, an answer behind it, which nobody looks at
+    /// before, or the end.
+    fn awaits_success(&self) -> bool {
+        self.in_flight.len() > 1 || !self.has_room() || self.input_ended
     }
 
     /// Whether entries gather. The input is not even looked at then: it would wake this stream for each of them.
@@ -136,6 +181,7 @@ where
         if !rests {
             self.rest = None;
             self.pace.rested();
+            self.news.put_off(clock::now());
         }
         rests
     }
@@ -143,6 +189,13 @@ where
     /// Has a spare stand in when the oldest append in flight is late, and sees to it that this is looked at again then.
     fn mind_lateness(&mut self, context: &mut Context<'_>) {
         if !self.pace.is_covered() {
+            return;
+        }
+        if let Some(oldest) = self.in_flight.front().filter(|oldest| oldest.is_told) {
+            let now = clock::now();
+            if oldest.sent + LATE <= now {
+                self.pace.fails(now);
+            }
             return;
         }
         while let Some(oldest) = self.in_flight.front()
@@ -166,28 +219,36 @@ where
 
     /// A later one replaces it, and does not wait longer for that.
     fn hold_back(&mut self, rpc: AppendEntriesRequest<TypeConfig>) {
-        let mut until = clock::now() + self.news.hold(&rpc);
+        let mut until = self.news.hold(&rpc);
         if let Some((_, earlier)) = &self.held {
             until = until.min(*earlier);
         }
         self.held = Some((rpc, until));
-        if self.alarm.is_elapsed() || until < self.alarm.deadline() {
-            self.alarm.as_mut().reset(until);
-        }
     }
 
-    /// Whether something is held back that has to go now.
+    /// Whether something is held back that has to go now, or the input has to be asked for a commit. If not yet, this stream is woken then.
     fn is_due(&mut self, context: &mut Context<'_>) -> bool {
-        let Some((_, until)) = self.held else {
+        if self.input_ended {
+            return self.held.is_some();
+        }
+        let until = match &self.held {
+            Some((_, until)) => Some(*until),
+            // While it rests, the input is not even looked at.
+            None => self.news.ask_at().filter(|_| self.rest.is_none()),
+        };
+        let Some(until) = until else {
             return false;
         };
-        while !self.input_ended && self.alarm.as_mut().poll(context).is_ready() {
+        if until < self.alarm.deadline() {
+            self.alarm.as_mut().reset(until);
+        }
+        while self.alarm.is_elapsed() || self.alarm.as_mut().poll(context).is_ready() {
             if until <= clock::now() {
                 return true;
             }
             self.alarm.as_mut().reset(until);
         }
-        self.input_ended
+        false
     }
 
     fn send(&mut self, mut rpc: AppendEntriesRequest<TypeConfig>) {
@@ -204,13 +265,17 @@ where
         if self.news.is_awaited() {
             self.pace.hurry(sent);
         }
-        let (call, bytes) = self.line.append(rpc);
+        let acknowledge = self.acknowledge.as_ref();
+        let acknowledge = acknowledge.filter(|_| load.is_some() && !lags && self.pace.is_settled());
+        let is_told = acknowledge.is_some();
+        let (call, bytes) = self.line.append(rpc, acknowledge.cloned());
         if let Some(wait) = load.and_then(|load| self.pace.sent(load, bytes, sent)) {
             self.rest = Some(Box::pin(clock::sleep_until(sent + wait)));
         }
         self.bytes_in_flight += bytes;
         self.in_flight.push_back(Flight {
             call,
+            is_told,
             sent,
             bytes,
             prev,
@@ -233,7 +298,11 @@ where
             return Poll::Ready(None);
         }
         this.send_ready(context);
-        if let Some(oldest) = this.in_flight.front_mut() {
+        let mut awaits_success = this.awaits_success();
+        while let Some(oldest) = this.in_flight.front_mut() {
+            if awaits_success && oldest.is_told {
+                L::hear(&mut oldest.call);
+            }
             let Poll::Ready(outcome) = oldest.call.poll_unpin(context) else {
                 // Without entries it is sent to a follower that gets a snapshot, too.
                 if oldest.last != oldest.prev && this.horizon.is_past(oldest.prev) {
@@ -243,12 +312,26 @@ where
                 return Poll::Pending;
             };
             let (prev, last, lags) = (oldest.prev, oldest.last, oldest.lags);
+            let bytes = oldest.bytes;
             this.pace.answered(oldest.sent);
-            this.bytes_in_flight -= oldest.bytes;
+            let had_room = this.has_room();
+            this.bytes_in_flight -= bytes;
             this.in_flight.pop_front();
-            let item = outcome
-                .and_then(|appended| Ok(convert::stream_result(appended, prev, last)?))
-                .map_err(|failure| this.line.failed(failure));
+            let item = match outcome {
+                Ok(Outcome::Told) => {
+                    // Without room, the input was not asked for more, and nothing else wakes this stream for it.
+                    if !had_room {
+                        this.send_ready(context);
+                    }
+                    awaits_success = this.awaits_success();
+                    continue;
+                }
+                Ok(Outcome::Answered(appended)) => {
+                    convert::stream_result(appended, prev, last).map_err(Failure::from)
+                }
+                Err(failure) => Err(failure),
+            };
+            let item = item.map_err(|failure| this.line.failed(failure));
             this.over = !matches!(&item, Ok(Ok(matching)) if *matching == last);
             // One that has yet to catch up commits nothing, whatever it takes.
             if this.over || lags {

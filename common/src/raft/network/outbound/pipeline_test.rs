@@ -1,9 +1,11 @@
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::ready;
 
 use futures::FutureExt;
 use futures::channel::mpsc;
 use openraft::error::Unreachable;
+use openraft::network::RPCOption;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -24,27 +26,48 @@ struct Script(Arc<Mutex<Vec<Sent>>>);
 
 struct Sent {
     rpc: AppendEntriesRequest<TypeConfig>,
-    answer: Option<oneshot::Sender<Answer>>,
+    answer: Option<oneshot::Sender<Result<Outcome, Failure>>>,
+    acknowledge: Option<Acknowledge>,
+    /// Whether a success wakes the stream, too.
+    hears: Arc<AtomicBool>,
+    at: Instant,
 }
 
-struct Scripted(oneshot::Receiver<Answer>);
+struct Scripted {
+    answered: oneshot::Receiver<Result<Outcome, Failure>>,
+    hears: Arc<AtomicBool>,
+}
 
 impl Future for Scripted {
-    type Output = Answer;
+    type Output = Result<Outcome, Failure>;
 
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Answer> {
-        Poll::Ready(ready!(self.0.poll_unpin(context)).unwrap_or(Err(Failure::Stopped)))
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        Poll::Ready(ready!(self.answered.poll_unpin(context)).unwrap_or(Err(Failure::Stopped)))
     }
 }
 
 impl Line for Script {
     type Call = Scripted;
 
-    fn append(&mut self, rpc: AppendEntriesRequest<TypeConfig>) -> (Scripted, usize) {
+    fn append(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+        acknowledge: Option<Acknowledge>,
+    ) -> (Scripted, usize) {
         let (answer, answered) = oneshot::channel();
-        let answer = Some(answer);
-        self.0.lock().push(Sent { rpc, answer });
-        (Scripted(answered), 100)
+        let hears = Arc::new(AtomicBool::new(false));
+        self.0.lock().push(Sent {
+            rpc,
+            answer: Some(answer),
+            acknowledge,
+            hears: hears.clone(),
+            at: clock::now(),
+        });
+        (Scripted { answered, hears }, 100)
+    }
+
+    fn hear(call: &mut Scripted) {
+        call.hears.store(true, Ordering::Relaxed);
     }
 
     fn failed(&self, failure: Failure) -> RPCError<TypeConfig> {
@@ -69,9 +92,29 @@ impl Script {
         told.collect()
     }
 
+    /// Which of those that were sent wake the stream for a success.
+    fn heard(&self) -> Vec<bool> {
+        let sent = self.0.lock();
+        sent.iter()
+            .map(|sent| sent.hears.load(Ordering::Relaxed))
+            .collect()
+    }
+
     fn answer(&self, n: usize, answer: Answer) {
-        let sender = self.0.lock()[n].answer.take();
-        assert!(sender.expect("not answered yet").send(answer).is_ok());
+        let mut sent = self.0.lock();
+        let Sent {
+            rpc,
+            answer: sender,
+            acknowledge,
+            ..
+        } = &mut sent[n];
+        let last = rpc.entries.last().map_or(0, |entry| entry.log_id.index);
+        let outcome = match (answer, acknowledge) {
+            (Ok(Appended::Success), Some(acknowledge)) if acknowledge.tell(last) => Ok(Outcome::Told),
+            (answer, _) => answer.map(Outcome::Answered),
+        };
+        let sender = sender.take().expect("not answered yet");
+        assert!(sender.send(outcome).is_ok());
     }
 }
 
@@ -112,7 +155,7 @@ fn bench() -> Bench {
     let (input, requests) = mpsc::unbounded();
     // The pipeline borrows its line for as long as openraft's stream lives; here that is for ever.
     let line = Box::leak(Box::new(script.clone()));
-    let news = News::new(|command| command.0.is_empty(), PATIENT);
+    let news = News::new(|command| command.0.is_empty(), PATIENT, RPCOption::new(PATIENT));
     let pace = Pace::new(Spares::default(), ReplicaId(2), Duration::ZERO);
     let pipeline = Pipeline::new(line, requests, news, pace, Horizon::default());
     Bench {
@@ -185,6 +228,72 @@ async fn entries_tell_of_the_commit_now_and_then() {
     // What was left out is told when nothing follows.
     bench.ask(append(23, 23, 23));
     assert_eq!(after(&mut bench, PATIENT).await[22..], [(23, 23)]);
+}
+
+/// A follower that lags is sent entries whose commit its leader has long known: no other append follows for that.
+#[tokio::test(start_paused = true)]
+async fn entries_that_are_committed_tell_so() {
+    let mut bench = settled().await;
+    bench.ask(append(1, 3, 3));
+    assert_eq!(bench.acknowledged(), None);
+    assert_eq!(bench.script.sent(), [(3, 3)]);
+}
+
+/// openraft's input: it keeps a commit that no entries carry to itself, and wakes nobody for it, until it is asked.
+struct Discreet {
+    entries: mpsc::UnboundedReceiver<AppendEntriesRequest<TypeConfig>>,
+    commits: mpsc::UnboundedReceiver<AppendEntriesRequest<TypeConfig>>,
+    option: RPCOption,
+}
+
+impl Stream for Discreet {
+    type Item = AppendEntriesRequest<TypeConfig>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        match self.entries.poll_next_unpin(context) {
+            Poll::Pending if self.option.tells_commits() => self.commits.poll_next_unpin(context),
+            next => next,
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_commit_that_may_wait_is_asked_for_in_time() {
+    let mut script = Script::default();
+    let sent = script.clone();
+    let ((entries, entries_there), (commits, commits_there)) = (mpsc::unbounded(), mpsc::unbounded());
+    let option = RPCOption::for_stream(PATIENT);
+    let input = Discreet {
+        entries: entries_there,
+        commits: commits_there,
+        option: option.clone(),
+    };
+    let news = News::new(|command| command.0.is_empty(), PATIENT, option.clone());
+    let pace = Pace::new(Spares::default(), ReplicaId(2), Duration::ZERO);
+    let mut pipeline = Pipeline::new(&mut script, input, news, pace, Horizon::default());
+
+    let begun = clock::now();
+    entries.unbounded_send(append(0, 1, 0)).expect("open");
+    assert!(pipeline.next().now_or_never().is_none());
+    assert!(!option.tells_commits());
+    commits.unbounded_send(append(1, 1, 1)).expect("open");
+    assert!(clock::timeout(3 * PATIENT, pipeline.next()).await.is_err());
+    assert_eq!(sent.sent(), [(1, 0), (1, 1)]);
+    assert!(sent.0.lock()[1].at < begun + PATIENT + BRIEF);
+
+    // One that comes later than that is told at once.
+    entries.unbounded_send(append(1, 2, 1)).expect("open");
+    assert!(clock::timeout(2 * PATIENT, pipeline.next()).await.is_err());
+    let committed = clock::now();
+    commits.unbounded_send(append(2, 2, 2)).expect("open");
+    assert!(clock::timeout(PATIENT, pipeline.next()).await.is_err());
+    assert_eq!(sent.sent()[2..], [(2, 1), (2, 2)]);
+    assert!(sent.0.lock()[3].at < committed + BRIEF);
+
+    // And of one that matters this stream is told as soon as there is one.
+    entries.unbounded_send(marked(append(2, 3, 2), 3)).expect("open");
+    assert!(pipeline.next().now_or_never().is_none());
+    assert!(option.tells_commits());
 }
 
 #[tokio::test(start_paused = true)]
@@ -288,6 +397,67 @@ async fn a_spare_stands_in_for_a_follower_until_that_has_caught_up() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_core_is_told_of_answers_that_are_no_news_to_the_stream() {
+    let (mut needed, mut spare) = needed_and_spare().await;
+    let told = Arc::new(Mutex::new(Vec::new()));
+    for bench in [&mut needed, &mut spare] {
+        let core = told.clone();
+        let acknowledge = Acknowledge::new(move |last| {
+            core.lock().push(last);
+            true
+        });
+        bench.pipeline.acknowledge = Some(acknowledge);
+    }
+    assert_eq!(needed.acknowledged(), None);
+    needed.script.answer(1, Ok(Appended::Success));
+    needed.ask(append(2, 3, 0));
+    assert_eq!(needed.acknowledged(), None);
+    assert_eq!(*told.lock(), [2]);
+    // Late, it is no success any more.
+    after(&mut needed, LATE).await;
+    assert_eq!(after(&mut spare, BRIEF).await, [(1, 0), (2, 0)]);
+    // How long a spare takes is measured.
+    spare.script.answer(1, Ok(Appended::Success));
+    assert_eq!(spare.acknowledged(), Some(2));
+    assert_eq!(*told.lock(), [2]);
+
+    needed.script.answer(2, Ok(Appended::Conflict));
+    let conflict = needed.pipeline.next().now_or_never();
+    assert!(matches!(conflict, Some(Some(Ok(Err(_))))), "{conflict:?}");
+}
+
+/// Only the oldest is looked at: unless it wakes the stream, nobody hears of those behind it.
+#[tokio::test(start_paused = true)]
+async fn a_success_is_heard_of_while_others_are_under_way() {
+    let (mut needed, _) = needed_and_spare().await;
+    needed.pipeline.acknowledge = Some(Acknowledge::new(|_| true));
+    assert_eq!(needed.acknowledged(), None);
+    assert_eq!(needed.script.heard(), [false, false]);
+    needed.ask(append(2, 3, 0));
+    assert_eq!(needed.acknowledged(), None);
+    assert_eq!(needed.script.heard(), [false, true, false]);
+    needed.script.answer(1, Ok(Appended::Success));
+    assert_eq!(needed.acknowledged(), None);
+    assert_eq!(needed.script.heard(), [false, true, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn answers_that_are_no_news_make_room_for_what_waits() {
+    let (mut needed, _) = needed_and_spare().await;
+    needed.pipeline.acknowledge = Some(Acknowledge::new(|_| true));
+    for index in 2..=MAX_IN_FLIGHT + 1 {
+        needed.ask(append(index as u64, index as u64 + 1, 0));
+    }
+    assert_eq!(needed.acknowledged(), None);
+    assert_eq!(needed.script.sent().len(), 1 + MAX_IN_FLIGHT);
+    for index in 1..=MAX_IN_FLIGHT {
+        needed.script.answer(index, Ok(Appended::Success));
+    }
+    assert_eq!(needed.acknowledged(), None);
+    assert_eq!(needed.script.sent().len(), 2 + MAX_IN_FLIGHT);
+}
+
+#[tokio::test(start_paused = true)]
 async fn what_matters_ends_a_spares_rest_until_it_is_told() {
     let (mut needed, mut spare) = needed_and_spare().await;
     for bench in [&mut needed, &mut spare] {
@@ -334,6 +504,15 @@ async fn what_an_earlier_stream_left_untold_goes_soon() {
     let mut bench = bench();
     bench.ask(append(1, 1, 1));
     assert_eq!(after(&mut bench, BRIEF).await, [(1, 1)]);
+}
+
+/// A new leader's first entry goes by a stream of its own, and the next may have a write to send before that entry is committed.
+#[tokio::test(start_paused = true)]
+async fn the_commit_of_what_an_earlier_stream_sent_goes_soon() {
+    let mut bench = bench();
+    bench.ask(append(1, 2, 0));
+    bench.ask(append(2, 2, 1));
+    assert_eq!(after(&mut bench, 2 * BRIEF).await, [(2, 0), (2, 1)]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -26,8 +26,8 @@ use crate::net::{
 use crate::proto::raft::{Heartbeats, SnapshotHeader, SnapshotMessage};
 use crate::proto::{self, method};
 use crate::raft::network::{
-    Groups, Horizon, Inbound, Leader, Outbound, PeerReplica, RaftTimings, Resolve, SnapshotLimits, Staging,
-    is_raft,
+    Groups, Horizon, Inbound, Leader, Outbound, Patience, PeerReplica, RaftTimings, Resolve, SnapshotLimits,
+    Staging, is_raft,
 };
 use crate::raft::types::{Command, Node, Raft, TypeConfig};
 
@@ -188,12 +188,15 @@ pub(super) struct Process {
     pub(super) client: Client,
     machines: DashMap<RangeId, MemoryMachine>,
     horizons: DashMap<RangeId, Horizon>,
+    may_wait: Patience,
+    /// How long its disk takes for a write.
+    lag: Duration,
     dir: TempDir,
     _running: DropGuard,
 }
 
 impl Process {
-    async fn start(world: &Arc<World>, store: StoreId) -> Self {
+    async fn start(world: &Arc<World>, store: StoreId, may_wait: Patience, lag: Duration) -> Self {
         let dir = tempfile::tempdir().expect("tempdir");
         let staging = Staging::open(dir.path(), SnapshotLimits::default()).expect("staging");
         let cluster = ClusterIdCell::known(ClusterId(1));
@@ -236,6 +239,8 @@ impl Process {
             client,
             machines,
             horizons,
+            may_wait,
+            lag,
             dir,
             _running,
         }
@@ -256,9 +261,10 @@ impl Process {
         let (range, replica) = (RangeId(range), replica(range, self.store.0));
         let machine = MemoryMachine::default();
         self.machines.insert(range, machine.clone());
-        let network = self.outbound.group(range, replica, |_| false);
+        let network = self.outbound.group(range, replica, self.may_wait);
         self.horizons.insert(range, network.horizon());
-        let raft = Raft::new(replica, config(timings), network, MemoryLog::default(), machine)
+        let log = MemoryLog::lagging(self.lag);
+        let raft = Raft::new(replica, config(timings), network, log, machine)
             .await
             .expect("starts");
         let raft = Arc::new(raft);
@@ -328,8 +334,13 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) async fn start(processes: u64) -> Self {
+        Self::start_with(processes, |_| false, Duration::ZERO).await
+    }
+
+    /// The same, with disks that take `lag` for a write. Commands that `may_wait` are sent by a core itself, as writes are.
+    pub(super) async fn start_with(processes: u64, may_wait: Patience, lag: Duration) -> Self {
         let world = Arc::new(World::default());
-        let starting = (1..=processes).map(|store| Process::start(&world, StoreId(store)));
+        let starting = (1..=processes).map(|store| Process::start(&world, StoreId(store), may_wait, lag));
         let processes = join_all(starting).await;
         Self { world, processes }
     }

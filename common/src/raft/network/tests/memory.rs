@@ -7,6 +7,7 @@ use std::io::{self, Write};
 use std::ops::RangeBounds;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
 use futures::{Stream, TryStreamExt};
@@ -14,6 +15,7 @@ use openraft::storage::{EntryResponder, IOFlushed, LogState, RaftLogStorage, Raf
 use openraft::{OptionalSend, RaftLogReader, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 
+use crate::clock;
 use crate::raft::types::{
     Answer, Entry, LogId, Payload, Snapshot, SnapshotData, SnapshotMeta, Spool, StoredMembership, TypeConfig,
     Vote,
@@ -23,11 +25,21 @@ use crate::raft::types::{
 #[derive(Clone, Default)]
 pub(super) struct MemoryLog(Arc<Mutex<LogInner>>);
 
+impl MemoryLog {
+    /// One whose disk takes so long for each write.
+    pub(super) fn lagging(by: Duration) -> Self {
+        let log = Self::default();
+        log.0.lock().lag = by;
+        log
+    }
+}
+
 #[derive(Default)]
 struct LogInner {
     vote: Option<Vote>,
     purged: Option<LogId>,
     entries: BTreeMap<u64, Entry>,
+    lag: Duration,
 }
 
 impl RaftLogReader<TypeConfig> for MemoryLog {
@@ -75,11 +87,20 @@ impl RaftLogStorage<TypeConfig> for MemoryLog {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        self.0
-            .lock()
-            .entries
-            .extend(entries.into_iter().map(|entry| (entry.log_id.index, entry)));
-        callback.io_completed(Ok(()));
+        let lag = {
+            let mut log = self.0.lock();
+            log.entries
+                .extend(entries.into_iter().map(|entry| (entry.log_id.index, entry)));
+            log.lag
+        };
+        if lag.is_zero() {
+            callback.io_completed(Ok(()));
+            return Ok(());
+        }
+        tokio::spawn(async move {
+            clock::sleep(lag).await;
+            callback.io_completed(Ok(()));
+        });
         Ok(())
     }
 
@@ -110,9 +131,16 @@ struct State {
     commands: Vec<Bytes>,
     /// Snapshots installed.
     installed: u64,
+    /// Whether it waits before each entry.
+    is_stalled: bool,
 }
 
 impl MemoryMachine {
+    /// Has it wait before the next entry, or go on.
+    pub(super) fn stall(&self, is_stalled: bool) {
+        self.0.lock().is_stalled = is_stalled;
+    }
+
     /// All commands applied, in order.
     pub(super) fn commands(&self) -> Vec<Bytes> {
         self.0.lock().commands.clone()
@@ -177,6 +205,9 @@ impl RaftStateMachine<TypeConfig> for MemoryMachine {
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
+            while self.0.lock().is_stalled {
+                tokio::task::yield_now().await;
+            }
             {
                 let mut state = self.0.lock();
                 state.applied = Some(entry.log_id);
