@@ -1,34 +1,51 @@
 #!/usr/bin/env bash
-# The tables and pictures of docs/benchmarks.md, measured anew: some twelve minutes each, on a machine that does nothing else.
-# `bench/beside-etcd.sh HOLDFAST COMPARE [DIRECTORY [WAY…]]` leaves results in the directory, those of each way in one of its own. Ways to ask
-# Holdfast: `router`, over HTTP, and `stores`, by a router inside the load generator; without any, both. `just beside-etcd` builds both programs first.
+# The tables and pictures of docs/benchmarks.md, measured anew: some ten minutes each, on a machine that does nothing else.
+# `bench/beside-etcd.sh HOLDFAST COMPARE [DIRECTORY [TABLE…]]` leaves results in the directory, those of each table in one of its own. The tables:
+# `router`, the cases that have goals, over HTTP; `stores`, the same by a router inside the load generator; and `more`, other workloads, larger values and an
+# open loop, over HTTP. Without any, all. `just beside-etcd` builds both programs first.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 holdfast=$(realpath "$1")
 compare=$(realpath "$2")
 dir=${3:-docs/benchmarks}
-ways=("${@:4}")
-[ ${#ways[@]} -gt 0 ] || ways=(router stores)
+tables=("${@:4}")
+[ ${#tables[@]} -gt 0 ] || tables=(router stores more)
 
-for way in "${ways[@]}"; do
-    case $way in
-    router) asked=() ;;
-    stores) asked=(--holdfast-direct) ;;
-    *) echo "$way: not a way to ask Holdfast" >&2 && exit 2 ;;
+part() {
+    local name=$1
+    shift
+    "$compare" --holdfast "$holdfast" --seconds 2 --warm-up 1 --rounds 5 --json "$out/$name.json" "$@"
+}
+
+with_goals() {
+    part 1-eight-ranges --cases put,get --clients 64,256 --ranges 8 --settle 15 "$@"
+    part 2-reads-and-writes --cases mixed,ycsb-b --clients 64 --ranges 8 --settle 15 "$@"
+    part 3-one-range --cases put --clients 64,256 --ranges 1 --settle 10 "$@"
+    part 4-sixty-four-ranges --cases put --clients 64,256 --ranges 64 --settle 15 "$@"
+    part 5-one-client --cases put --clients 1 --ranges 1 "$@"
+    part 6-scans --cases scan --clients 16 --ranges 8 "$@"
+}
+
+# Fewer keys where values are larger: 125 MiB of them.
+more() {
+    part 1-ycsb --cases ycsb-a,ycsb-c,ycsb-d,ycsb-e,ycsb-f --clients 64
+    part 2-few-clients --cases put,get --clients 1,16
+    part 3-values-1-kib --cases put,get --clients 64 --value-size 1024
+    part 4-values-64-kib --cases put,get --clients 16 --value-size 65536 --keys 2000
+    part 5-values-1-mib --cases put,get --clients 16 --value-size 1048576 --keys 125
+    part 6-open-loop --cases mixed --clients 64 --rate 2000
+}
+
+for table in "${tables[@]}"; do
+    case $table in
+    router) parts=(with_goals) ;;
+    stores) parts=(with_goals --holdfast-direct) ;;
+    more) parts=(more) ;;
+    *) echo "$table: not a table of docs/benchmarks.md" >&2 && exit 2 ;;
     esac
-    out=$dir/$way
+    out=$dir/$table
     mkdir -p "$out"
-    part() {
-        name=$1
-        shift
-        "$compare" --holdfast "$holdfast" "${asked[@]}" --seconds 3 --warm-up 1 --rounds 5 --json "$out/$name.json" "$@"
-    }
-    part 1-eight-ranges --cases put,get --clients 64,256 --ranges 8 --settle 15
-    part 2-reads-and-writes --cases mixed,ycsb-b --clients 64 --ranges 8 --settle 15
-    part 3-one-range --cases put --clients 64,256 --ranges 1 --settle 10
-    part 4-sixty-four-ranges --cases put --clients 64,256 --ranges 64 --settle 15
-    part 5-one-client --cases put --clients 1 --ranges 1
-    part 6-scans --cases scan --clients 16 --ranges 8
-    "$compare" report "$out"/*.json --svg "docs/images/beside-etcd-$way.svg"
+    "${parts[@]}"
+    "$compare" report "$out"/*.json --svg "docs/images/beside-etcd-$table.svg"
 done

@@ -42,13 +42,13 @@ fn two_builds_are_measured_and_reported() {
 }
 
 #[test]
-fn stores_are_asked_without_a_router() {
+fn stores_are_asked_without_a_router_in_an_open_loop() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let results = dir.path().join("results.json");
     compare(|command| {
         command
             .args("--systems holdfast --holdfast-direct --cases mixed,scan --clients 4 --ranges 3".split(' '))
-            .args("--seconds 1 --warm-up 0 --rounds 1 --keys 500".split(' '))
+            .args("--seconds 1 --warm-up 0 --rounds 1 --keys 500 --rate 200".split(' '))
             .args([Path::new("--dir"), dir.path()])
             .args([Path::new("--json"), &results])
     });
@@ -58,6 +58,7 @@ fn stores_are_asked_without_a_router() {
     assert_eq!(runs.len(), 2);
     for report in runs.iter().map(|run| &run["report"]) {
         assert_eq!(report["target"], "holdfast, without a router");
+        assert_eq!(report["rate"], 200.0);
         assert!(
             report["operations"].as_u64().is_some_and(|count| count > 0),
             "{report}"

@@ -12,10 +12,10 @@ use plotters::{
 use crate::{report, results::Results, rounds::System};
 
 /// Pixels.
-const WIDTH: u32 = 900;
+const WIDTH: u32 = 960;
 const ROW: u32 = 30;
 const ABOVE_AND_BELOW: u32 = 100;
-const LABELS: u32 = 230;
+const LABELS: u32 = 290;
 
 const BETTER: RGBColor = RGBColor(38, 110, 180);
 const WORSE: RGBColor = RGBColor(200, 90, 50);

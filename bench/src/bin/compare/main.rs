@@ -45,7 +45,7 @@ use crate::{
     holdfast_cluster::HoldfastCluster,
     host::Host,
     report::Report,
-    results::Results,
+    results::{Results, USUAL_VALUE_BYTES},
     rounds::{Contender, System},
     summary::Summary,
 };
@@ -79,8 +79,11 @@ struct Args {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
     /// Length of the values, in bytes
-    #[arg(long, default_value_t = 128)]
+    #[arg(long, default_value_t = USUAL_VALUE_BYTES)]
     value_size: usize,
+    /// Open loop: operations a second in all, latency counted from the instant each was due [default: each client sends when it is answered]
+    #[arg(long)]
+    rate: Option<f64>,
     /// Number of keys
     #[arg(long, default_value_t = 50_000)]
     keys: u64,
@@ -194,6 +197,8 @@ fn compare(args: &Args, cases: &[Workload], fleet: &Fleet) -> anyhow::Result<()>
             host,
             ranges: args.ranges,
             baseline_ranges: args.baseline_ranges,
+            value_bytes: Some(args.value_size).filter(|bytes| *bytes != USUAL_VALUE_BYTES),
+            rate: args.rate,
             summary,
             runs,
         };
@@ -273,6 +278,7 @@ impl Args {
         (self.settle > 0).then(|| Workload {
             kind: Kind::Put,
             clients: 256,
+            rate: None,
             duration: Duration::from_secs(self.settle),
             ..case.clone()
         })
@@ -290,6 +296,7 @@ impl Args {
                     warm_up: Duration::from_secs(self.warm_up),
                     value_bytes: self.value_size,
                     keys: self.keys,
+                    rate: self.rate,
                     ..Workload::new(*kind)
                 };
                 workload.validate()?;

@@ -90,7 +90,8 @@ pub(crate) fn cases(results: &[Results]) -> impl Iterator<Item = (&Results, &Cas
     })
 }
 
-/// `put, 64 clients, 8 ranges`; or `1000 and 10 ranges`, where the baseline had another number, which is the second.
+/// `put, 64 clients, 8 ranges`; or `1000 and 10 ranges`, where the baseline had another number, which is the second. Values of an unusual length
+/// are named, and the rate of an open loop: `put of 64 KiB at 500/s, …`.
 pub(crate) fn label(results: &Results, case: &Case) -> String {
     let plural = |count: usize| if count == 1 { "" } else { "s" };
     let ranges = match results.baseline_ranges {
@@ -98,9 +99,28 @@ pub(crate) fn label(results: &Results, case: &Case) -> String {
         None => format!("{} range{}", results.ranges, plural(results.ranges as usize)),
     };
     let (workload, clients) = (&case.workload, case.clients);
-    format!("{workload}, {clients} client{}, {ranges}", plural(clients))
+    let values = results
+        .value_bytes
+        .map(|bytes| format!(" of {}", in_units(bytes)));
+    let rate = results.rate.map(|rate| format!(" at {}/s", in_thousands(rate)));
+    let unusual: String = values.into_iter().chain(rate).collect();
+    format!(
+        "{workload}{unusual}, {clients} client{}, {ranges}",
+        plural(clients)
+    )
 }
 
+/// `64 KiB`: in the largest unit that leaves no fraction.
+fn in_units(bytes: usize) -> String {
+    let units = [(1 << 20, "MiB"), (1 << 10, "KiB")];
+    let fitting = units
+        .into_iter()
+        .find(|(unit, _)| bytes >= *unit && bytes.is_multiple_of(*unit));
+    let (unit, name) = fitting.unwrap_or((1, "bytes"));
+    format!("{} {name}", bytes / unit)
+}
+
+/// Operations a second count those that succeeded, so it is said here if some did not.
 fn rates(side: &Side) -> String {
     let [median, min, max] = [
         side.operations_per_second,
@@ -108,7 +128,10 @@ fn rates(side: &Side) -> String {
         side.operations_per_second_max,
     ]
     .map(in_thousands);
-    format!("{median} ({min}–{max})")
+    match side.errors {
+        0 => format!("{median} ({min}–{max})"),
+        errors => format!("{median} ({min}–{max}), {} not done", in_thousands(errors as f64)),
+    }
 }
 
 /// `12,345`.
@@ -144,6 +167,12 @@ mod tests {
     }
 
     #[test]
+    fn lengths_are_told_exactly() {
+        let told = [0, 1_000, 1_024, 1_536, 3 << 20].map(in_units);
+        assert_eq!(told, ["0 bytes", "1000 bytes", "1 KiB", "1536 bytes", "3 MiB"]);
+    }
+
+    #[test]
     fn what_was_written_is_shown() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let (file, svg) = (dir.path().join("results.json"), dir.path().join("results.svg"));
@@ -158,6 +187,8 @@ mod tests {
             host: Host::for_tests(),
             ranges: 1,
             baseline_ranges: None,
+            value_bytes: Some(64 << 10),
+            rate: Some(1_500.0),
             summary: Summary::of(&runs),
             runs,
         };
@@ -166,7 +197,8 @@ mod tests {
         let results = [Results::read(&file).expect("the same file")];
         let table = table(&results).to_string();
         assert!(
-            table.contains("| put, 64 clients, 1 range | 300 (300–300)") && table.contains("**3.00**"),
+            table.contains("| put of 64 KiB at 1,500/s, 64 clients, 1 range | 300 (300–300), 2 not done")
+                && table.contains("**3.00**"),
             "{table}"
         );
         assert!(!table.contains("get"), "measured on one system: {table}");
@@ -174,7 +206,7 @@ mod tests {
         chart::draw(&results, &svg).expect("a picture");
         let picture = std::fs::read_to_string(&svg).expect("the picture");
         assert!(
-            picture.contains("put, 64 clients, 1 range") && picture.contains("3.00"),
+            picture.contains("1,500/s, 64 clients, 1 range") && picture.contains("3.00"),
             "{picture}"
         );
     }

@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{host::Host, rounds::Run, summary::Summary};
 
+/// The length of values where nothing else is said.
+pub(crate) const USUAL_VALUE_BYTES: usize = 128;
+
 /// A comparison and what it found.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Results {
@@ -20,6 +23,12 @@ pub(crate) struct Results {
     /// Ranges that the baseline's keys were in, if that was told.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) baseline_ranges: Option<u32>,
+    /// The length of the values, if it was not [the usual one](USUAL_VALUE_BYTES).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) value_bytes: Option<usize>,
+    /// Operations a second that were due, in an open loop.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) rate: Option<f64>,
     pub(crate) summary: Summary,
     /// Every run, for whoever wants to reckon for themselves.
     #[serde(skip_deserializing)]

@@ -44,8 +44,8 @@ pub(crate) struct Side {
     pub(crate) p50_us: f64,
     pub(crate) p99_us: f64,
     p999_us: f64,
-    /// Failed operations of all rounds.
-    errors: u64,
+    /// Operations of all rounds that failed, or were due and never sent.
+    pub(crate) errors: u64,
     pub(crate) client_cpu_us: f64,
     server_cpu_us: BTreeMap<String, f64>,
     pub(crate) all_servers_cpu_us: f64,
@@ -216,7 +216,10 @@ impl Side {
             p50_us: median_of(&|run| run.report.latency.p50_us as f64),
             p99_us: median_of(&|run| run.report.latency.p99_us as f64),
             p999_us: median_of(&|run| run.report.latency.p999_us as f64),
-            errors: runs.iter().map(|run| run.report.error_count()).sum(),
+            errors: runs
+                .iter()
+                .map(|run| run.report.error_count() + run.report.unsent)
+                .sum(),
             client_cpu_us: median_of(&|run| run.client_cpu_us),
             server_cpu_us: names.map(|name| (name.clone(), used(name))).collect(),
             all_servers_cpu_us: median_of(&|run| run.server_cpu_us.values().sum()),
@@ -287,7 +290,7 @@ pub(crate) mod tests {
             by_operation: BTreeMap::new(),
             not_found: 0,
             errors: BTreeMap::from([("timeout".to_owned(), 1)]),
-            unsent: 0,
+            unsent: 1,
             answered_in_all: rate as u64,
         };
         let server_cpu_us = BTreeMap::from([("a".to_owned(), 10.0), ("b".to_owned(), 5.0)]);
@@ -333,7 +336,7 @@ pub(crate) mod tests {
             (side.operations_per_second_min, side.operations_per_second_max),
             (100.0, 300.0)
         );
-        assert_eq!((side.errors, side.all_servers_cpu_us), (3, 15.0));
+        assert_eq!((side.errors, side.all_servers_cpu_us), (6, 15.0));
     }
 
     #[test]
