@@ -12,10 +12,13 @@ dir=${3:-docs/benchmarks}
 tables=("${@:4}")
 [ ${#tables[@]} -gt 0 ] || tables=(router stores more)
 
+# Before the results make the sources differ from their commit.
+build=$(git describe --always --dirty --exclude='*' 2>/dev/null || echo unknown)
+
 part() {
     local name=$1
     shift
-    "$compare" --holdfast "$holdfast" --seconds 2 --warm-up 1 --rounds 5 --json "$out/$name.json" "$@"
+    "$compare" --holdfast "$holdfast" --build "$build" --seconds 2 --warm-up 1 --rounds 5 --json "$out/$name.json" "$@"
 }
 
 with_goals() {
