@@ -8,9 +8,12 @@ use std::time::Duration;
 
 use holdfast_common::clock::Instant;
 
-/// How long a leader must have been quiet before its followers are told once more what is committed. While it is not, what
-/// is asked next tells them.
+/// How long nothing must have been written before a leader's followers are told what is committed: until then the next entry may tell them. And
+/// how long until they are told again, if one has not answered.
 const TELL_AFTER: Duration = Duration::from_secs(1);
+
+/// How often they are told of one commit. Who hears none of that has to wait for the next entry.
+const MOST_TELLINGS: u32 = 5;
 
 /// For how long after anything was asked there may be something to look after.
 const STIRS_FOR: Duration = Duration::from_secs(5);
@@ -55,8 +58,19 @@ pub(crate) struct Activity {
     read: Option<Instant>,
     /// Since when something waits and nothing gets on.
     stuck: Option<Instant>,
-    /// The end of the log of whose commit its followers must have heard.
-    told: Option<u64>,
+    /// The last commit, until all followers are known to have heard of it.
+    untold: Option<Untold>,
+}
+
+/// A commit that a follower may not know of.
+#[derive(Debug)]
+struct Untold {
+    /// When it was seen: whatever is sent later says so.
+    since: Instant,
+    /// When the followers are told next.
+    due: Instant,
+    /// How often they were told.
+    tellings: u32,
 }
 
 impl Activity {
@@ -68,7 +82,7 @@ impl Activity {
             stirred: now,
             read: None,
             stuck: None,
-            told: None,
+            untold: None,
         }
     }
 
@@ -77,6 +91,13 @@ impl Activity {
         let asked = |trace: &Trace| (trace.reads, trace.writes, trace.last_index, trace.applied);
         if asked(&self.seen) != asked(&trace) || trace.waits {
             self.stirred = now;
+        }
+        if (self.seen.last_index, self.seen.applied) != (trace.last_index, trace.applied) {
+            self.untold = Some(Untold {
+                since: now,
+                due: now + TELL_AFTER,
+                tellings: 0,
+            });
         }
         if self.seen.reads != trace.reads {
             self.read = Some(now);
@@ -103,25 +124,32 @@ impl Activity {
             .is_some_and(|read| now.saturating_duration_since(read) < time)
     }
 
-    /// Its timers run: they tell the followers.
-    pub(crate) fn timers_run(&mut self) {
-        self.told = self.seen.last_index;
-    }
-
-    /// What it needs, sleeping as a leader. `patience`: for how long what waits may not get on. A heartbeat is asked for once.
-    pub(crate) fn need(&mut self, patience: Duration, now: Instant) -> Need {
+    /// What it needs, sleeping as a leader. `patience`: for how long what waits may not get on. `all_heard`: whether each follower has
+    /// acknowledged something that was sent after a given moment.
+    ///
+    /// Only that shows that they know of a commit: the leader may have fallen asleep before its timers told them, and a heartbeat may be lost.
+    pub(crate) fn need(
+        &mut self,
+        patience: Duration,
+        now: Instant,
+        all_heard: impl FnOnce(Instant) -> bool,
+    ) -> Need {
         if self
             .stuck
             .is_some_and(|since| now.saturating_duration_since(since) >= patience)
         {
             return Need::Timers;
         }
-        let is_quiet = now.saturating_duration_since(self.stirred) >= TELL_AFTER;
-        if is_quiet && self.told != self.seen.last_index {
-            self.told = self.seen.last_index;
-            return Need::Heartbeat;
+        let Some(untold) = self.untold.as_mut().filter(|untold| untold.due <= now) else {
+            return Need::Nothing;
+        };
+        if untold.tellings == MOST_TELLINGS || all_heard(untold.since) {
+            self.untold = None;
+            return Need::Nothing;
         }
-        Need::Nothing
+        untold.tellings += 1;
+        untold.due = now + TELL_AFTER;
+        Need::Heartbeat
     }
 }
 
@@ -146,40 +174,48 @@ mod tests {
         }
     }
 
-    #[test]
-    fn followers_are_told_of_the_last_commit_once_nothing_follows_it() {
-        let begin = clock::now();
-        let mut activity = Activity::new(begin);
-        activity.note(written(1), begin);
-        activity.timers_run();
-        activity.note(written(2), begin + ms(200));
-        activity.note(written(3), begin + ms(900));
-        assert_eq!(
-            activity.need(PATIENCE, begin + ms(1_800)),
-            Need::Nothing,
-            "not quiet for long"
-        );
-        activity.note(written(3), begin + ms(1_900));
-        assert_eq!(activity.need(PATIENCE, begin + ms(1_900)), Need::Heartbeat);
-        assert_eq!(activity.need(PATIENCE, begin + ms(2_100)), Need::Nothing, "once");
-        activity.note(written(4), begin + ms(2_200));
-        assert_eq!(activity.need(PATIENCE, begin + ms(3_200)), Need::Heartbeat);
+    /// Followers that have all acknowledged what was sent at `sent`, and nothing later.
+    fn heard(sent: Instant) -> impl Fn(Instant) -> bool {
+        move |since| since < sent
     }
 
     #[test]
-    fn a_leader_that_only_reads_tells_nothing() {
+    fn followers_are_told_of_the_last_commit_once_no_write_follows_it() {
+        let begin = clock::now();
+        let mut activity = Activity::new(begin);
+        activity.note(written(2), begin + ms(200));
+        activity.note(written(3), begin + ms(900));
+        let mut need = |at, sent| activity.need(PATIENCE, begin + ms(at), heard(begin + ms(sent)));
+        assert_eq!(need(1_800, 850), Need::Nothing, "an entry may follow yet");
+        assert_eq!(need(1_900, 850), Need::Heartbeat);
+        assert_eq!(need(2_100, 850), Need::Nothing, "it is under way");
+        assert_eq!(need(2_900, 1_900), Need::Nothing, "they have heard");
+    }
+
+    #[test]
+    fn they_are_told_again_until_they_have_heard_but_not_for_ever() {
         let begin = clock::now();
         let mut activity = Activity::new(begin);
         activity.note(written(1), begin);
-        activity.timers_run();
-        let read = Trace {
-            reads: 9,
-            ..written(1)
-        };
-        activity.note(read, begin + ms(200));
-        assert_eq!(activity.need(PATIENCE, begin + ms(9_000)), Need::Nothing);
-        assert!(activity.was_read_within(ms(300), begin + ms(400)));
-        assert!(!activity.was_read_within(ms(300), begin + ms(500)));
+        let needs = (1..100).map(|second| activity.need(PATIENCE, begin + ms(second * 1_000), heard(begin)));
+        let heartbeats = needs.filter(|need| *need == Need::Heartbeat).count();
+        assert_eq!(heartbeats, MOST_TELLINGS as usize);
+    }
+
+    #[test]
+    fn reads_tell_of_no_commit_and_need_no_heartbeat() {
+        let begin = clock::now();
+        let mut activity = Activity::new(begin);
+        activity.note(written(1), begin);
+        let read = |reads| Trace { reads, ..written(1) };
+        activity.note(read(9), begin + ms(900));
+        assert!(activity.was_read_within(ms(300), begin + ms(1_100)));
+        assert!(!activity.was_read_within(ms(300), begin + ms(1_200)));
+        let need = activity.need(PATIENCE, begin + ms(1_000), heard(begin));
+        assert_eq!(need, Need::Heartbeat);
+        activity.note(read(10), begin + ms(2_000));
+        let need = activity.need(PATIENCE, begin + ms(9_000), heard(begin + ms(1_000)));
+        assert_eq!(need, Need::Nothing);
     }
 
     #[test]
@@ -187,7 +223,6 @@ mod tests {
         let begin = clock::now();
         let mut activity = Activity::new(begin);
         activity.note(written(1), begin);
-        activity.timers_run();
         let waits = Trace {
             last_index: Some(2),
             waits: true,
@@ -195,19 +230,22 @@ mod tests {
         };
         activity.note(waits, begin + ms(200));
         activity.note(waits, begin + ms(400));
-        assert_eq!(activity.need(PATIENCE, begin + ms(649)), Need::Nothing);
-        assert_eq!(activity.need(PATIENCE, begin + ms(650)), Need::Timers);
+        assert_eq!(activity.need(PATIENCE, begin + ms(649), |_| true), Need::Nothing);
+        assert_eq!(activity.need(PATIENCE, begin + ms(650), |_| true), Need::Timers);
         // A majority answers: the disk may be slow, but heartbeats would not help.
         let acked = |age| Trace {
             acked: Some(ms(age)),
             ..waits
         };
         activity.note(acked(100), begin + ms(650));
-        assert_eq!(activity.need(PATIENCE, begin + ms(700)), Need::Nothing);
+        assert_eq!(activity.need(PATIENCE, begin + ms(700), |_| true), Need::Nothing);
         activity.note(acked(250), begin + ms(800));
-        assert_eq!(activity.need(PATIENCE, begin + ms(1_250)), Need::Timers);
+        assert_eq!(activity.need(PATIENCE, begin + ms(1_250), |_| true), Need::Timers);
         activity.note(written(2), begin + ms(1_300));
-        assert_eq!(activity.need(PATIENCE, begin + ms(1_300)), Need::Nothing);
+        assert_eq!(
+            activity.need(PATIENCE, begin + ms(1_300), |_| true),
+            Need::Nothing
+        );
     }
 
     #[test]

@@ -199,11 +199,11 @@ impl Replica {
         let mut state = self.rest.state.lock();
         state.activity.note(trace, now);
         let Some(leads) = state.bed().map(|bed| bed.leads) else {
-            state.activity.timers_run();
             return true;
         };
         if leads {
-            match state.activity.need(self.site.dormitory.election_min, now) {
+            let (patience, all_heard) = (self.site.dormitory.election_min, |since| self.all_heard(since));
+            match state.activity.need(patience, now, all_heard) {
                 Need::Nothing => {}
                 Need::Heartbeat => self.send_heartbeat(),
                 Need::Timers => self.rouse(&mut state, Cause::Unanswered),
@@ -226,6 +226,20 @@ impl Replica {
                 .map(|acked| acked.into_inner().elapsed()),
             waits,
         }
+    }
+
+    /// Whether each follower has all entries, and has acknowledged something that was sent after `since`.
+    fn all_heard(&self, since: Instant) -> bool {
+        let metrics = self.metrics.borrow_watched();
+        let (Some(replication), Some(heartbeat)) = (&metrics.replication, &metrics.heartbeat) else {
+            return true;
+        };
+        let mut followers = replication.iter().filter(|(id, _)| **id != self.id);
+        followers.all(|(id, matched)| {
+            let acked = heartbeat.get(id).copied().flatten();
+            matched.map(|id| id.index) == metrics.last_log_index
+                && acked.is_some_and(|acked| acked.elapsed() < since.elapsed())
+        })
     }
 
     fn send_heartbeat(&self) {
