@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use holdfast_common::clock::{self, Instant};
+use holdfast_common::ids::StoreId;
 use holdfast_common::telemetry::peer_label;
 use tokio_util::sync::CancellationToken;
 
@@ -40,8 +41,9 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
         let everybody = round.is_multiple_of(ROUNDS_PER_ROLL_CALL);
         let stirring: Vec<_> = host
             .replicas()
-            .into_iter()
+            .iter()
             .filter(|replica| (everybody || replica.stirred()) && replica.tend(now))
+            .cloned()
             .collect();
         for replica in &stirring {
             replica.turn_away_late(now);
@@ -90,7 +92,7 @@ fn count(host: &Host) {
     let mut groups = Groups::default();
     let mut slowest = BTreeMap::new();
     let (mut leaders, mut followers) = (0, 0);
-    for replica in host.replicas() {
+    for replica in host.replicas().iter() {
         match replica.bed() {
             Some(bed) if bed.leads => leaders += 1,
             Some(_) => followers += 1,
@@ -99,7 +101,7 @@ fn count(host: &Host) {
         let standing = replica.standing();
         if standing.leads {
             groups.leader += 1;
-            observe_lag(&replica, &mut slowest);
+            observe_lag(replica, &mut slowest);
         } else if replica.leader().is_none() {
             groups.no_leader += 1;
         } else if standing.voting == Voting::No {
@@ -110,11 +112,12 @@ fn count(host: &Host) {
     }
     metrics::groups(groups);
     metrics::asleep(leaders, followers);
-    metrics::slowest(&slowest);
+    let labelled = slowest.into_iter().map(|(store, lag)| (peer_label(store), lag));
+    metrics::slowest(&labelled.collect());
 }
 
 /// How far the followers of a range are behind, and the slowest on each store.
-fn observe_lag(replica: &Replica, slowest: &mut BTreeMap<String, u64>) {
+fn observe_lag(replica: &Replica, slowest: &mut BTreeMap<StoreId, u64>) {
     let Some(descriptor) = replica.descriptor() else {
         return;
     };
@@ -124,13 +127,14 @@ fn observe_lag(replica: &Replica, slowest: &mut BTreeMap<String, u64>) {
             continue;
         };
         metrics::lags(lag);
-        let most = slowest.entry(peer_label(store)).or_default();
+        let most = slowest.entry(store).or_default();
         *most = lag.max(*most);
     }
 }
 
 /// Samples the sizes of the ranges that are led here.
 fn size(host: &Host) {
-    let led = host.replicas().into_iter().filter(|replica| replica.leads());
-    led.for_each(|replica| metrics::range_size(replica.shared.get().size_bytes));
+    let replicas = host.replicas();
+    let led = replicas.iter().filter(|replica| replica.leads());
+    led.for_each(|replica| metrics::range_size(replica.shared.read().size_bytes));
 }

@@ -144,7 +144,10 @@ async fn metrics(State(window): State<Window>) -> Response {
 }
 
 async fn ranges(State(window): State<Window>) -> Json<Value> {
-    let mut replicas = window.host.get().map_or_else(Vec::new, |host| host.replicas());
+    let mut replicas = window
+        .host
+        .get()
+        .map_or_else(Vec::new, |host| host.replicas().to_vec());
     replicas.sort_unstable_by_key(|replica| replica.range);
     Json(json!({"items": replicas.iter().map(|replica| describe(replica)).collect::<Vec<_>>()}))
 }

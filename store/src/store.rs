@@ -258,7 +258,7 @@ impl Store {
         if clock::timeout(self.grace, self.service.wait()).await.is_err() {
             tracing::warn!("requests in flight did not end in time");
         }
-        hand_over(self.host.replicas()).await;
+        hand_over(self.host.replicas().to_vec()).await;
         self.background.cancel();
         self.host.stop_all().await;
         self.host.site.checks.stop().await;

@@ -67,8 +67,9 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
     let mut calendar = Calendar::new(every);
     let look = LOOK.min(every / 4);
     loop {
-        let replicas = host.replicas().into_iter();
-        let led: Vec<RangeId> = replicas
+        let led: Vec<RangeId> = host
+            .replicas()
+            .iter()
             .filter(|replica| replica.leads())
             .map(|replica| replica.range)
             .collect();

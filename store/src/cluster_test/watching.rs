@@ -102,7 +102,7 @@ impl<'a> Watcher<'a> {
     async fn ask(&self) -> Option<ResponseStream> {
         let key = key(self.name);
         let leaders = self.cluster.running().flat_map(|(_, store)| {
-            let replicas = store.host.replicas().into_iter();
+            let replicas = store.host.replicas().to_vec().into_iter();
             let leaders = replicas.filter(|replica| replica.leads());
             leaders.map(move |replica| (replica, store.rpc.to_string()))
         });

@@ -138,7 +138,7 @@ fn begin(host: &Host, cut: CutId, reply: Reply) {
     };
     match begun {
         Ok(gone) => {
-            let replicas = host.replicas();
+            let replicas = host.replicas().to_vec();
             let tasks = &host.site.cuts.0.tasks;
             tasks.spawn(async move { hold_all(&site, cut, replicas, &gone, reply).await });
         }

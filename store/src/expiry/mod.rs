@@ -83,8 +83,8 @@ pub(crate) async fn run(host: Arc<Host>, pace: Pace, shutdown: CancellationToken
 
 /// The ranges that are led here.
 fn led(host: &Host, pace: &Pace) -> Vec<Led> {
-    let replicas = host.replicas().into_iter();
-    let led = replicas.filter(|replica| replica.leads()).map(|replica| {
+    let replicas = host.replicas();
+    let led = replicas.iter().filter(|replica| replica.leads()).map(|replica| {
         let first_ms = replica.shared.first_expiry().get();
         let is_watched = replica.shared.feed().is_kept();
         let names_end_ms = replica.shared.read().names_end_ms.unwrap_or(NEVER);

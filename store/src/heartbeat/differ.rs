@@ -63,6 +63,31 @@ impl Differ {
             before.into_keys().collect()
         };
         gone.sort_unstable();
+        self.messages(capacity, full, replicas, gone)
+    }
+
+    /// Whether the next heartbeat has to say everything.
+    pub(super) fn starts_over(&self) -> bool {
+        self.full
+    }
+
+    /// What a store has to say next if only `reports` may have changed, and no replica is gone. Not when it [starts over](Self::starts_over).
+    pub(super) fn next_of_some(
+        &mut self,
+        capacity: Capacity,
+        mut reports: Vec<ReplicaReport>,
+    ) -> Vec<Message> {
+        reports.retain(|report| self.told.insert(report.replica, report.clone()).as_ref() != Some(report));
+        self.messages(capacity, false, reports, Vec::new())
+    }
+
+    fn messages(
+        &mut self,
+        capacity: Capacity,
+        full: bool,
+        replicas: Vec<ReplicaReport>,
+        mut gone: Vec<ReplicaId>,
+    ) -> Vec<Message> {
         let lots = in_lots(replicas);
         let count = lots.len();
         let messages = lots.into_iter().enumerate().map(|(i, replicas)| {
@@ -164,6 +189,21 @@ mod tests {
         assert_eq!(
             told(differ.next(capacity, vec![report(1, 2), report(3, 1)])),
             (4, false, vec![], vec![])
+        );
+    }
+
+    #[test]
+    fn who_is_not_looked_at_is_neither_gone_nor_forgotten() {
+        let mut differ = Differ::new(StoreId(1), 9);
+        let capacity = Capacity::default();
+        differ.next(capacity, vec![report(1, 1), report(2, 1), report(3, 1)]);
+        assert_eq!(
+            told(differ.next_of_some(capacity, vec![report(1, 2), report(2, 1)])),
+            (2, false, vec![1], vec![])
+        );
+        assert_eq!(
+            told(differ.next(capacity, vec![report(1, 2), report(3, 1)])),
+            (3, false, vec![], vec![2])
         );
     }
 

@@ -3,6 +3,9 @@
 //! A heartbeat goes out at every interval, and at once after a change that the driver should know of, but never more often
 //! than [`SPACING`]. One is under way at a time. When the driver is silent the store goes on without it; after long, its
 //! leaders may even split what has grown far too large ([`valve`]).
+//!
+//! After a change all replicas are looked at, and every [`ROLL_CALL`]. In between those are left out that sleep and are asked for nothing: there
+//! may be thousands.
 
 mod differ;
 mod rates;
@@ -26,10 +29,14 @@ use self::report::Reporter;
 use self::valve::SpareIds;
 use crate::host::Host;
 use crate::metrics;
+use crate::replica::Replica;
 use crate::steps::SplitOrder;
 
 /// Least time between two heartbeats.
 const SPACING: Duration = Duration::from_millis(20);
+
+/// Longest time between two looks at all replicas.
+const ROLL_CALL: Duration = Duration::from_secs(10);
 
 /// Time between heartbeats until the driver names one.
 const FIRST_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,6 +64,8 @@ pub(crate) struct Heart {
     introduction: Register,
     differ: Differ,
     reporter: Reporter,
+    /// When all replicas were last looked at, unless something has changed since.
+    roll_called: Option<Instant>,
     interval: Duration,
     split_bytes: u64,
     /// Load above which the keys that are asked for are sampled, units a second.
@@ -84,7 +93,8 @@ impl Heart {
             host,
             placement,
             introduction,
-            reporter: Reporter::new(),
+            reporter: Reporter::default(),
+            roll_called: None,
             interval: FIRST_INTERVAL,
             split_bytes: 0,
             sample_above: u64::MAX,
@@ -104,7 +114,7 @@ impl Heart {
             let spacing = if self.is_stranger { AS_A_STRANGER } else { SPACING };
             let earliest = clock::now() + spacing;
             tokio::select! {
-                () = host.site.changed.notified() => {}
+                () = host.site.changed.notified() => self.roll_called = None,
                 () = clock::sleep(self.interval) => {}
             }
             clock::sleep_until(earliest).await;
@@ -117,8 +127,7 @@ impl Heart {
         if self.host.site.dormitory.hangs(clock::now()) {
             return;
         }
-        let reports = self.reporter.reports(&self.host.replicas(), self.sample_above);
-        let messages = self.differ.next(self.host.site.disk.capacity(), reports);
+        let (replicas, messages) = self.look();
         match self.tell(messages).await {
             Ok(()) => self.tell_findings().await,
             Err(error) => self.unheard(&error),
@@ -126,7 +135,22 @@ impl Heart {
         if self.is_stranger {
             self.introduce().await;
         }
-        self.mind_the_valve().await;
+        self.mind_the_valve(&replicas).await;
+    }
+
+    /// The replicas of which there may be something to say, and what there is.
+    fn look(&mut self) -> (Arc<[Arc<Replica>]>, Vec<Message>) {
+        let (all, capacity) = (self.host.replicas(), self.host.site.disk.capacity());
+        if self.differ.starts_over() || self.roll_called.is_none_or(|at| at.elapsed() >= ROLL_CALL) {
+            self.roll_called = Some(clock::now());
+            self.reporter.keep(&all);
+            let reports = self.reporter.reports(&all, self.sample_above);
+            return (all, self.differ.next(capacity, reports));
+        }
+        let some = all.iter().filter(|replica| self.reporter.may_have_news(replica));
+        let some: Arc<[_]> = some.cloned().collect();
+        let reports = self.reporter.reports(&some, self.sample_above);
+        (some, self.differ.next_of_some(capacity, reports))
     }
 
     async fn tell(&mut self, messages: Vec<Message>) -> Result<(), CallError> {
@@ -246,11 +270,11 @@ impl Heart {
         tokio::spawn(async move { host.stop_all().await });
     }
 
-    /// Keeps ids at hand while a range here is near its split, and splits without the driver when it must be.
-    async fn mind_the_valve(&mut self) {
+    /// Keeps ids at hand while one of `replicas` is near its split, and splits without the driver when it must be.
+    async fn mind_the_valve(&mut self, replicas: &[Arc<Replica>]) {
         let silent = self.answered.elapsed();
         let mut near = false;
-        for replica in self.host.replicas() {
+        for replica in replicas {
             let size = replica.shared.read().size_bytes;
             if !replica.leads() || !valve::is_near(size, self.split_bytes) {
                 continue;
@@ -277,6 +301,7 @@ impl Heart {
                 alone: true,
             };
             tracing::warn!(range = %replica.range, size, "splitting without the placement driver");
+            let replica = replica.clone();
             tokio::spawn(async move {
                 if let Err(error) = replica.split(order).await {
                     tracing::warn!(range = %replica.range, %error, "the range was not split");

@@ -1,11 +1,12 @@
 //! What there is to say about each replica.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_common::clock::{self, Instant};
-use holdfast_common::ids::ReplicaId;
+use holdfast_common::ids::{IdHash, ReplicaId};
+use holdfast_common::load::Load;
 use holdfast_common::proto::placement::{HotSpot, Leading, PeerProgress, ReplicaReport};
 use holdfast_common::range::Descriptor;
 
@@ -21,15 +22,19 @@ const SAMPLES_PER_SECOND: f64 = 25.0;
 const STILL_BUSY: f64 = 0.8;
 
 /// Makes reports, and keeps what was observed between them.
+#[derive(Default)]
 pub(super) struct Reporter {
-    observed: HashMap<ReplicaId, Observed>,
-    at: Instant,
+    observed: HashMap<ReplicaId, Observed, IdHash>,
+    /// Those whose next report may differ from their last though nothing is asked of them: rates that die down, for one.
+    unsettled: HashSet<ReplicaId, IdHash>,
 }
 
 /// What was observed of a replica since it began to lead with these bounds, or to follow.
 #[derive(Clone, Copy, Debug)]
 struct Observed {
     rates: Rates,
+    /// When they were last observed.
+    at: Instant,
     leads: bool,
     bounds: u64,
     /// For how long the range has been busy enough to be sampled.
@@ -37,9 +42,10 @@ struct Observed {
 }
 
 impl Observed {
-    fn begin(totals: Totals, (leads, bounds): (bool, u64)) -> Self {
+    fn begin(totals: Totals, (leads, bounds): (bool, u64), at: Instant) -> Self {
         Self {
             rates: Rates::begin(totals),
+            at,
             leads,
             bounds,
             busy: None,
@@ -69,43 +75,54 @@ impl Observed {
 }
 
 impl Reporter {
-    pub(super) fn new() -> Self {
-        Self {
-            observed: HashMap::new(),
-            at: clock::now(),
-        }
+    /// Whether there may be anything new to say of `replica`, if nothing has happened to this store that the driver is told of at once.
+    pub(super) fn may_have_news(&self, replica: &Replica) -> bool {
+        replica.stirred() || self.unsettled.contains(&replica.id)
     }
 
-    /// Reports on all replicas, as they are now. Ranges with more to do than `sample_above` units a second are sampled.
+    /// Forgets all but `replicas`.
+    pub(super) fn keep(&mut self, replicas: &[Arc<Replica>]) {
+        let present: HashSet<_, IdHash> = replicas.iter().map(|replica| replica.id).collect();
+        self.observed.retain(|id, _| present.contains(id));
+        self.unsettled.retain(|id| present.contains(id));
+    }
+
+    /// Reports on `replicas`, as they are now. Ranges with more to do than `sample_above` units a second are sampled.
     pub(super) fn reports(&mut self, replicas: &[Arc<Replica>], sample_above: u64) -> Vec<ReplicaReport> {
-        let elapsed = self.at.elapsed();
-        self.at = clock::now();
-        let mut before = std::mem::take(&mut self.observed);
+        let now = clock::now();
         let reports = replicas.iter().map(|replica| {
-            let (view, totals) = (replica.shared.get(), replica.load.totals());
-            let bounds = view
-                .descriptor
-                .as_ref()
-                .map_or(0, |descriptor| descriptor.epoch.bounds);
-            let now = (replica.leads(), bounds);
-            let observed = match before.remove(&replica.id) {
-                Some(mut known) if (known.leads, known.bounds) == now => {
-                    known.rates.observe(totals, elapsed);
-                    known.watch(replica, sample_above, elapsed);
-                    known
-                }
-                // What it was asked as a follower, or with other bounds, says nothing of what it will be asked now.
-                known => {
-                    if known.is_some_and(|known| known.busy.is_some()) {
-                        replica.load.stop_sampling();
-                    }
-                    Observed::begin(totals, now)
-                }
-            };
-            self.observed.insert(replica.id, observed);
+            let (stirred, view) = (replica.stirred(), replica.shared.get());
+            let observed = self.observe(replica, &view, sample_above, now);
+            if stirred || !observed.rates.is_measured() || observed.rates.load() != Load::default() {
+                self.unsettled.insert(replica.id);
+            } else {
+                self.unsettled.remove(&replica.id);
+            }
             report(replica, view, &observed)
         });
         reports.collect()
+    }
+
+    fn observe(&mut self, replica: &Replica, view: &RangeView, sample_above: u64, now: Instant) -> Observed {
+        let bounds = view.descriptor.as_ref().map_or(0, |range| range.epoch.bounds);
+        let (role, totals) = ((replica.leads(), bounds), replica.load.totals());
+        match self.observed.get_mut(&replica.id) {
+            Some(known) if (known.leads, known.bounds) == role => {
+                let elapsed = now - std::mem::replace(&mut known.at, now);
+                known.rates.observe(totals, elapsed);
+                known.watch(replica, sample_above, elapsed);
+                *known
+            }
+            // What it was asked as a follower, or with other bounds, says nothing of what it will be asked now.
+            known => {
+                if known.is_some_and(|known| known.busy.is_some()) {
+                    replica.load.stop_sampling();
+                }
+                let begun = Observed::begin(totals, role, now);
+                self.observed.insert(replica.id, begun);
+                begun
+            }
+        }
     }
 }
 

@@ -51,8 +51,11 @@ pub(super) async fn run(host: &Arc<Host>, after: Duration) {
 /// The leaders that may sleep.
 fn tired(host: &Host, after: Duration) -> Vec<Tired> {
     let now = clock::now();
-    let leaders = host.replicas().into_iter();
-    let leaders = leaders.filter(|replica| replica.is_tired(after, now));
+    let replicas = host.replicas();
+    let leaders = replicas
+        .iter()
+        .filter(|replica| replica.is_tired(after, now))
+        .cloned();
     let tired = leaders.filter_map(|replica| {
         let plan = replica.plan_sleep()?;
         Some(Tired { replica, plan })

@@ -64,6 +64,8 @@ pub(super) async fn run(host: &Arc<Host>) {
         if present != known {
             send_at_once(host, &known, &present);
             known = present;
+            // What sleepers report of their followers has changed with it.
+            host.site.changed.notify_one();
             rounds.alert(now);
         }
         if rounds.are_due(now) && look(host, now) > 0 {
@@ -163,7 +165,7 @@ fn ask(host: &Arc<Host>, store: StoreId, now: Instant) {
 fn look(host: &Host, now: Instant) -> usize {
     let mut due: Vec<_> = host
         .replicas()
-        .into_iter()
+        .iter()
         .filter_map(|replica| due(host, replica, now))
         .collect();
     due.sort_by_key(|due| due.rank);
@@ -186,7 +188,7 @@ struct Due {
 }
 
 /// Whether `replica` has to be roused; and which stores it wants to know about.
-fn due(host: &Host, replica: Arc<Replica>, now: Instant) -> Option<Due> {
+fn due(host: &Host, replica: &Arc<Replica>, now: Instant) -> Option<Due> {
     let dormitory = &host.site.dormitory;
     let contact = |store| dormitory.liveness.contact(store, now);
     let Some(bed) = replica.bed() else {
@@ -195,10 +197,10 @@ fn due(host: &Host, replica: Arc<Replica>, now: Instant) -> Option<Due> {
         }
         let (store, rank) = replica.follows()?;
         let bereft = dormitory.liveness.bereft(store, replica.leader_since(), now);
-        let stands = judge::stands(bereft, rank, dormitory.heartbeat) && host.may_stand(&replica);
-        return stands.then_some(Due {
+        let stands = judge::stands(bereft, rank, dormitory.heartbeat) && host.may_stand(replica);
+        return stands.then(|| Due {
             rank,
-            replica,
+            replica: replica.clone(),
             cause: None,
         });
     };
@@ -212,7 +214,7 @@ fn due(host: &Host, replica: Arc<Replica>, now: Instant) -> Option<Due> {
     let cause = judge::wakes(&bed, contact, dormitory.heartbeat)?;
     Some(Due {
         rank: bed.rank,
-        replica,
+        replica: replica.clone(),
         cause: Some(cause),
     })
 }

@@ -176,7 +176,7 @@ impl Host {
         let Some((_, turn)) = self.splitting.remove(&range) else {
             return;
         };
-        let leads_parent = self.replicas.iter().any(|replica| {
+        let leads_parent = self.replicas().iter().any(|replica| {
             let ends_there = |span: &Span| span.end() == child.descriptor.span.start();
             replica
                 .descriptor()

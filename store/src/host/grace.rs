@@ -77,8 +77,8 @@ impl Host {
     /// Lets replicas take part in elections once no promise of the last process can be in force any more.
     pub(crate) async fn end_grace(self: Arc<Self>) {
         clock::sleep_until(self.grace_ends).await;
-        for replica in self.replicas() {
-            if self.may_stand(&replica) {
+        for replica in self.replicas().iter() {
+            if self.may_stand(replica) {
                 replica.allow_elections();
             }
         }

@@ -11,6 +11,7 @@ mod effects;
 pub(crate) mod grace;
 mod groups;
 mod recovery;
+mod roster;
 mod takeover;
 
 use std::sync::{Arc, Weak};
@@ -18,7 +19,7 @@ use std::sync::{Arc, Weak};
 use dashmap::DashMap;
 use futures::{StreamExt, TryStreamExt, stream};
 use holdfast_common::clock::{self, Instant};
-use holdfast_common::ids::{IdHash, RangeId, ReplicaId};
+use holdfast_common::ids::{RangeId, ReplicaId};
 use holdfast_common::proto::placement::StepError;
 use holdfast_common::raft::log::LogEngine;
 use holdfast_common::raft::network::{Outbound, RaftTimings};
@@ -30,6 +31,7 @@ use tokio_util::task::TaskTracker;
 
 pub(crate) use self::births::Births;
 use self::effects::Effects;
+use self::roster::Roster;
 use self::takeover::Ended;
 use crate::command;
 use crate::destroy;
@@ -89,7 +91,7 @@ pub(crate) struct Host {
     ledger: Ledger,
     births: Births,
     outbound: Outbound,
-    replicas: DashMap<RangeId, Arc<Replica>, IdHash>,
+    replicas: Roster,
     /// Tells that a replica has joined them.
     born: Arc<Notify>,
     turns: DashMap<RangeId, Arc<Mutex<()>>>,
@@ -136,7 +138,7 @@ impl Host {
             ledger,
             births,
             outbound,
-            replicas: DashMap::default(),
+            replicas: Roster::default(),
             born: Arc::default(),
             turns: DashMap::new(),
             splitting: DashMap::new(),
@@ -203,8 +205,8 @@ impl Host {
     }
 
     /// All replicas that run here.
-    pub(crate) fn replicas(&self) -> Vec<Arc<Replica>> {
-        self.replicas.iter().map(|replica| replica.clone()).collect()
+    pub(crate) fn replicas(&self) -> Arc<[Arc<Replica>]> {
+        self.replicas.all()
     }
 
     /// Destroys a replica, which need not be here, and leaves its tombstone. Not one that a majority follows, whoever asks:
@@ -256,7 +258,7 @@ impl Host {
 
     /// Shuts every group down.
     pub(crate) async fn stop_all(&self) {
-        let replicas = self.replicas();
+        let replicas = self.replicas().to_vec();
         stream::iter(replicas)
             .for_each_concurrent(AT_A_TIME, |replica| async move {
                 let turn = self.turn(replica.range).await;
@@ -346,7 +348,7 @@ impl Host {
     /// From now on the others of its group reach a replica.
     fn join(&self, replica: &Arc<Replica>, bound_until: Option<Instant>) {
         self.free_in_time(replica, bound_until);
-        self.replicas.insert(replica.range, replica.clone());
+        self.replicas.join(replica.clone());
         self.born.notify_waiters();
         self.site.changed.notify_one();
     }
@@ -354,8 +356,7 @@ impl Host {
     /// Stops a replica whose turn is held. When this returns, its state machine writes no more. Its rows are still there, and nobody else's may come
     /// into their place: whoever has them go, or makes them another's, removes it from [`Site::ranges`].
     async fn stop(&self, _turn: &Turn, replica: &Replica) {
-        self.replicas
-            .remove_if(&replica.range, |_, running| running.id == replica.id);
+        self.replicas.leave(replica);
         replica.stop().await;
         self.site.ranges.release(replica.range);
         self.site.changed.notify_one();

@@ -162,15 +162,13 @@ impl Host {
 
     /// The replicas of this store, but for one of `except`, that end at `key` under bounds below `bounds`.
     fn ending_at(&self, key: &Bytes, bounds: u64, except: RangeId) -> Vec<Arc<Replica>> {
-        let others = self.replicas.iter().filter(|other| other.range != except);
+        let replicas = self.replicas();
+        let others = replicas.iter().filter(|other| other.range != except);
         let ends_there = |other: &Replica| {
             let held = other.descriptor();
             held.is_some_and(|held| !key.is_empty() && held.span.end() == key && held.epoch.bounds < bounds)
         };
-        others
-            .filter(|other| ends_there(other))
-            .map(|other| other.value().clone())
-            .collect()
+        others.filter(|other| ends_there(other)).cloned().collect()
     }
 
     /// Wakes a replica whose range is in the middle of a merge.

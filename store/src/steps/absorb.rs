@@ -58,9 +58,11 @@ impl Host {
     }
 
     fn other_than(&self, request: &Request, is_it: impl Fn(&Descriptor) -> bool) -> Option<Arc<Replica>> {
-        let replicas = self.replicas().into_iter();
-        let mut others = replicas.filter(|other| other.range != request.source);
-        others.find(|other| other.descriptor().is_some_and(|range| is_it(&range)))
+        let replicas = self.replicas();
+        let mut others = replicas.iter().filter(|other| other.range != request.source);
+        others
+            .find(|other| other.descriptor().is_some_and(|range| is_it(&range)))
+            .cloned()
     }
 
     /// Whether a step may be taken beside a merge: while a range is frozen, who holds it or its left neighbour must not
@@ -88,7 +90,7 @@ impl Host {
             let begins_there = other.descriptor().is_some_and(|range| range.span.start() == end);
             !end.is_empty() && begins_there
         };
-        let next = self.replicas().into_iter().find(|other| is_next(other));
+        let next = self.replicas().iter().find(|other| is_next(other)).cloned();
         match next.map(|next| next.shared.merge()) {
             None | Some(Merge::No) => Ok(()),
             Some(_) if hands_over => Ok(()),
@@ -100,8 +102,10 @@ impl Host {
     fn is_beside_its_left(&self, range: &Descriptor) -> bool {
         let is_beside =
             |left: &Descriptor| left.span.end() == range.span.start() && stores(left) == stores(range);
-        let mut others = self.replicas().into_iter();
-        others.any(|other| other.descriptor().is_some_and(|left| is_beside(&left)))
+        let others = self.replicas();
+        others
+            .iter()
+            .any(|other| other.descriptor().is_some_and(|left| is_beside(&left)))
     }
 }
 
