@@ -28,6 +28,7 @@ use super::keys::{self, GroupId};
 use super::metrics::Metrics;
 use super::news::News;
 use super::queue::{Queue, Taken, Write};
+use super::renewal::Renewal;
 use super::sweep::SweepOrder;
 
 /// How long a simulated disk takes to sync, at least; at most twice as long.
@@ -57,6 +58,8 @@ pub(super) struct Committer {
     /// Up to where groups were purged since the last sync: after a power cut they may need those entries.
     pub(super) purges: HashMap<GroupId, u64>,
     pub(super) memtables: [MemtableBound; KEYSPACES],
+    /// None on a simulated disk.
+    pub(super) renewal: Option<Renewal>,
     /// The number of the last batch, for others to see.
     pub(super) commits: Arc<AtomicU64>,
     /// The last batch that is on disk.
@@ -184,6 +187,9 @@ impl Committer {
             .map_err(|error| Error::Failed(error.to_string()))?;
         for (group, last) in self.purges.drain() {
             self.database.forget(group, last);
+        }
+        if let Some(renewal) = &mut self.renewal {
+            renewal.synced(started);
         }
         Ok(())
     }

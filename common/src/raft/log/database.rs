@@ -221,6 +221,11 @@ impl Database {
         [&self.raft, &self.log]
     }
 
+    /// Fjall itself, unless it is simulated.
+    pub(super) fn fjalls(&self) -> Option<fjall::Database> {
+        lsm::fjalls_database(&self.fjall).cloned()
+    }
+
     /// Writes a keyspace's rows into a table now.
     #[cfg(test)]
     pub(super) fn rotate(&self) -> fjall::Result<()> {

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
+use crate::clock;
 use crate::raft::journal::{self, Acknowledged, SEAL_KEY, Seal};
 use crate::raft::lsm::MemtableBound;
 use crate::raft::tables::TableWatch;
@@ -24,6 +25,7 @@ use super::leaders::Leaders;
 use super::metrics::Metrics;
 use super::queue::Queue;
 use super::records::{self, Malformed};
+use super::renewal::Renewal;
 use super::state::State;
 use super::{Known, OpenError, Options, Shared, format};
 
@@ -66,6 +68,9 @@ pub(super) fn open(dir: &Path, options: Options) -> Result<Opened, OpenError> {
         runtime,
         purges: HashMap::new(),
         memtables,
+        renewal: database
+            .fjalls()
+            .map(|fjall| Renewal::new(fjall, dir, clock::now())),
         commits: Arc::clone(&commits),
         durable: last,
     };

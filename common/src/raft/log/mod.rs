@@ -31,6 +31,7 @@ mod progress;
 mod queue;
 mod reader;
 pub mod records;
+mod renewal;
 mod state;
 mod sweep;
 mod worker;

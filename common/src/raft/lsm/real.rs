@@ -14,3 +14,8 @@ pub(super) fn open_with(dir: &Path, configure: impl FnOnce(Builder) -> Builder) 
 pub fn fjalls(keyspace: &Keyspace) -> Option<&Keyspace> {
     Some(keyspace)
 }
+
+/// The database as fjall has it.
+pub fn fjalls_database(database: &Database) -> Option<&Database> {
+    Some(database)
+}

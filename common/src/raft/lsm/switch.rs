@@ -66,6 +66,14 @@ pub fn fjalls(keyspace: &Keyspace) -> Option<&fjall::Keyspace> {
     }
 }
 
+/// The database as fjall has it, if it does.
+pub fn fjalls_database(database: &Database) -> Option<&fjall::Database> {
+    match database {
+        Database::Real(database) => Some(database),
+        Database::Simulated(_) => None,
+    }
+}
+
 pub(super) fn open_with(dir: &Path, configure: impl FnOnce(Builder) -> Builder) -> fjall::Result<Database> {
     if let Some(here) = simulation::here() {
         std::fs::create_dir_all(dir)?; // As fjall does: others have files in there.

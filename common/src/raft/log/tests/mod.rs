@@ -6,6 +6,7 @@ mod failure;
 mod groups;
 mod purging;
 mod reading;
+mod renewal;
 mod suite;
 
 use std::fs;
