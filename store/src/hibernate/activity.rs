@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_tell_of_no_commit_and_need_no_heartbeat() {
+    fn reads_neither_put_a_heartbeat_off_nor_ask_for_one() {
         let begin = clock::now();
         let mut activity = Activity::new(begin);
         activity.note(written(1), begin);

@@ -19,7 +19,8 @@ pub(super) struct Roster {
 }
 
 impl Roster {
-    /// The replica of `range`. Nobody comes or goes while this is held, so never hold it across an await.
+    /// The replica of `range`. Nobody comes or goes while this is held, so never hold it across an await, or while asking for
+    /// [`all`](Self::all): who waits to come or go has that locked.
     pub(super) fn get(&self, range: &RangeId) -> Option<Ref<'_, RangeId, Arc<Replica>>> {
         self.by_range.get(range)
     }
