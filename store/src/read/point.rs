@@ -54,7 +54,8 @@ fn tell(replica: &Replica, request: &GetRequest, result: &Result<GetAnswer, Erro
         }
         Err(error) => metrics::ops(Op::Get, Outcome::of(error), 1),
     }
-    failpoint::answer(reply, proto::encode(result));
+    // A buffer that grew for the value would grow again for what follows it, and take the value along.
+    failpoint::answer(reply, proto::encode_sized(result, proto::encoded_len(result)));
 }
 
 /// As [`answer`], with what it took since `arrived`.
