@@ -4,7 +4,7 @@ use bytes::Bytes;
 use holdfast_common::proto::kv::{self, WriteOutcome};
 use holdfast_common::proto::placement::{self, StepError};
 use holdfast_common::proto::raft::{self, Append, Refusal};
-use holdfast_common::proto::{self, access, feed, hibernation, merge, recovery};
+use holdfast_common::proto::{self, access, feed, hibernation, merge, recovery, trim};
 use holdfast_common::raft::network::decoding;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -15,7 +15,7 @@ use crate::input::Input;
 type Read = fn(&[u8]);
 
 /// Every message. A new one goes to the end: the first byte of an input says which it is.
-pub(crate) const MESSAGES: [(&str, Read); 46] = [
+pub(crate) const MESSAGES: [(&str, Read); 48] = [
     ("append", append),
     ("snapshot", snapshot),
     ("get", of::<kv::GetRequest>),
@@ -68,6 +68,8 @@ pub(crate) const MESSAGES: [(&str, Read); 46] = [
     ("told", of::<Result<feed::Told, feed::Refused>>),
     ("keep", of::<feed::Keep>),
     ("recall", of::<feed::Recall>),
+    ("ask-copied", of::<trim::AskCopied>),
+    ("copied", of::<trim::Copied>),
 ];
 
 pub(crate) fn target(data: &[u8]) {

@@ -20,6 +20,10 @@ const DEFAULT: u64 = 1024 * MIB;
 /// Less than this makes a store that mostly waits for its disk.
 pub(crate) const LEAST: u64 = 128 * MIB;
 
+/// The most that a memtable of the log is given. With a larger one it would be its journals that have it written out, and those don't wait until
+/// the log is [trimmed](crate::trim).
+const LOG_MEMTABLE: u64 = 32 * MIB;
+
 /// How a store's memory is divided.
 #[derive(Clone, Debug)]
 pub(crate) struct Shares {
@@ -48,7 +52,7 @@ impl Shares {
         };
         let log = log::Options {
             block_cache_bytes: part(1),
-            memtable_bytes: part(2),
+            memtable_bytes: part(2).min(LOG_MEMTABLE),
             group_cache_bytes: log::Options::default().group_cache_bytes,
             total_cache_bytes: size(4),
         };
@@ -192,7 +196,7 @@ mod tests {
             let rows = engine.row_cache_bytes + engine.overlay_bytes;
             let rest = rows + log.total_cache_bytes + waiting + feeds;
             let sum = tables + caches + rest as u64;
-            assert!(sum <= total && sum > total / 10 * 9, "{sum} of {total}");
+            assert!(sum <= total && sum > total / 10 * 8, "{sum} of {total}");
         }
     }
 

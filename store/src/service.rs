@@ -22,6 +22,7 @@ use holdfast_common::proto::kv::{
 use holdfast_common::proto::merge::Absorb;
 use holdfast_common::proto::placement::{Step, StepError};
 use holdfast_common::proto::recovery::{Survey, Surveyed};
+use holdfast_common::proto::trim::AskCopied;
 use holdfast_common::proto::{self, method};
 use holdfast_common::raft::network::{Inbound, is_raft};
 use serde::de::DeserializeOwned;
@@ -39,6 +40,7 @@ use crate::read::index::Waiting as WaitingRead;
 use crate::read::lease::Lease;
 use crate::replica::Replica;
 use crate::replica::writes::Waiting as WaitingWrite;
+use crate::trim;
 
 /// When a writer that the engine can't keep up with may come again, milliseconds.
 const PRESSURE_RETRY_MS: u32 = 100;
@@ -297,6 +299,12 @@ impl StoreService {
         }
     }
 
+    fn copied(&self, request: &Request, reply: Reply) {
+        if let Some((question, reply)) = decode::<AskCopied>(request, reply) {
+            reply.send(proto::encode(&trim::answer(&self.host, &question)));
+        }
+    }
+
     fn short(&self, request: &Request, reply: Reply) {
         if let Some((is_short, reply)) = decode::<bool>(request, reply) {
             let (store, shortages) = (StoreId(request.peer.node_id), &self.host.site.shortages);
@@ -389,6 +397,7 @@ impl StoreService {
             method::STORE_KEEP => self.keep(request, reply),
             method::STORE_RECALL => self.recall(request, reply),
             method::STORE_SHORT => self.short(request, reply),
+            method::STORE_COPIED => self.copied(request, reply),
             _ => reply.fail(ErrorCode::UnknownMethod, "not a method of a store"),
         }
     }

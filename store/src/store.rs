@@ -47,6 +47,7 @@ use crate::service::StoreService;
 use crate::shortage::Shortages;
 use crate::site::{Alarm, Site};
 use crate::startup;
+use crate::trim;
 
 /// Longest time that handing leaderships over may take when the store stops.
 const HAND_OVER: Duration = Duration::from_secs(2);
@@ -275,6 +276,8 @@ impl Store {
         let site = &self.host.site;
         self.tasks
             .spawn(chores::run(self.host.clone(), self.background.clone()));
+        self.tasks
+            .spawn(trim::run(self.host.clone(), self.background.clone()));
         self.tasks
             .spawn(hibernate::run(self.host.clone(), self.background.clone()));
         self.tasks

@@ -15,6 +15,7 @@ pub mod merge;
 pub mod placement;
 pub mod raft;
 pub mod recovery;
+pub mod trim;
 pub mod txn;
 
 use bytes::Bytes;
@@ -123,6 +124,8 @@ pub mod method {
     pub const STORE_RECALL: u16 = 0x040d;
     /// A `bool`, whether the disk of the store that calls runs short → `()`, between stores.
     pub const STORE_SHORT: u16 = 0x040e;
+    /// [`super::trim::AskCopied`] → [`super::trim::Copied`], between stores.
+    pub const STORE_COPIED: u16 = 0x040f;
 }
 
 /// Which methods a process with a certificate may call at a placement member or a store: the one table of who may say what.
@@ -131,7 +134,7 @@ pub mod method {
 /// | caller | at a placement member | at a store |
 /// |---|---|---|
 /// | placement member | the group's Raft messages, joining, the map | steps, surveys, checks |
-/// | store | registration, heartbeats, findings, ids, the map, the members | its groups' Raft messages, absorbing, sleep and wake, sums of replicas, shortages, reads |
+/// | store | registration, heartbeats, findings, ids, the map, the members | its groups' Raft messages, absorbing, sleep and wake, sums of replicas, shortages, what is copied, reads |
 /// | router | the map, the members, tokens | reads and writes |
 /// | tool of an operator | nothing | nothing |
 pub fn permitted(callee: Role, caller: Role, method: u16) -> bool {
@@ -148,6 +151,7 @@ pub fn permitted(callee: Role, caller: Role, method: u16) -> bool {
             | method::STORE_KEEP
             | method::STORE_RECALL
             | method::STORE_SHORT
+            | method::STORE_COPIED
     );
     match (callee, caller, method >> 8) {
         (_, Role::Admin, _) => false,

@@ -13,6 +13,7 @@ mod restart;
 mod room;
 mod split;
 mod support;
+mod trim;
 mod verify;
 mod watching;
 mod writes;
@@ -61,6 +62,8 @@ struct Cluster {
     client: Client,
     members: Vec<Member>,
     timers: Timers,
+    /// Of stores that are started from now on.
+    memory_bytes: u64,
     sequence: AtomicU64,
 }
 
@@ -139,6 +142,7 @@ impl Cluster {
             client,
             members,
             timers,
+            memory_bytes: Config::default().memory_bytes,
             sequence: AtomicU64::new(1),
         };
         for store in 1..=count {
@@ -183,6 +187,7 @@ impl Cluster {
             expire_every_ms: self.timers.expire_every,
             raft_election_min_ms: self.timers.election.0,
             raft_election_max_ms: self.timers.election.1,
+            memory_bytes: self.memory_bytes,
             ..config(member.id)
         };
         let started = Store::start(

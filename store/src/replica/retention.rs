@@ -10,6 +10,8 @@
 //! * a follower that a snapshot is on its way to: the entries written meanwhile must be there when it has arrived, or it
 //!   needs another, and under load never catches up. openraft does not look after that by itself.
 //!
+//! What every replica is known to have is not kept at all once it would have to be written to a table: see [`trim`](crate::trim).
+//!
 //! Bounds are in entries and in bytes, whichever is reached first: one entry may be a megabyte.
 
 use std::collections::VecDeque;
@@ -47,6 +49,10 @@ const SENT_TIME: Duration = Duration::from_secs(600);
 const PURGE_ENTRIES: LogEntries = log_entries(256, 6);
 /// or for this many bytes.
 const PURGE_BYTES: u64 = 1 << 20;
+/// A log is [trimmed](crate::trim) if it has so many entries: that costs about as much as writing them into a table and merging it,
+const TRIM_ENTRIES: LogEntries = log_entries(48, 2);
+/// or so many bytes.
+const TRIM_BYTES: u64 = 32 << 10;
 /// Marks in a trail.
 const MARKS: usize = 64;
 
@@ -151,6 +157,14 @@ impl Retention {
         }
     }
 
+    /// Whether it pays to find out what every replica has, and to compact for it.
+    pub(crate) fn is_worth_trimming(&self, log: &LogState) -> bool {
+        let entries = log.applied.saturating_sub(log.purged);
+        // Here what was applied before the first look counts, too.
+        let gone = self.trail.mark_at(log.purged).unwrap_or(0);
+        entries >= TRIM_ENTRIES.get() || (entries > 0 && log.bytes.saturating_sub(gone) >= TRIM_BYTES)
+    }
+
     /// The last entry that is kept for nobody, not even for a follower that is being sent entries from before it: it has been too old for
     /// some seconds. Nothing that is purged only from now on: openraft has to have heard of it, or it would begin to send the same entries again.
     pub(crate) fn horizon(&self) -> u64 {
@@ -217,9 +231,14 @@ impl Trail {
 
     /// Bytes applied up to `position`, or a little less; what came before the first mark does not count.
     fn at(&self, position: u64) -> u64 {
+        let first = || self.marks.front().map(|(_, bytes)| *bytes);
+        self.mark_at(position).or_else(first).unwrap_or(0)
+    }
+
+    /// Bytes at the last mark up to `position`, if there is one.
+    fn mark_at(&self, position: u64) -> Option<u64> {
         let behind = self.marks.partition_point(|(mark, _)| *mark <= position);
-        let mark = self.marks.get(behind.saturating_sub(1));
-        mark.map_or(0, |(_, bytes)| *bytes)
+        Some(self.marks[behind.checked_sub(1)?].1)
     }
 
     fn bytes_behind(&self, position: u64) -> u64 {

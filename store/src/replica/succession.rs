@@ -135,6 +135,12 @@ impl Replica {
         others.map(|(_, node)| node.store).collect()
     }
 
+    /// The store whose replica leads, as far as this one knows.
+    pub(crate) fn leading_store(&self) -> Option<StoreId> {
+        let membership = self.stored_membership();
+        Some(membership.membership().get_node(&self.leader()?)?.store)
+    }
+
     /// Stands for election, if a majority would have it. Asked again, it asks them again.
     pub(crate) fn stand(&self) {
         tracing::debug!(range = %self.range, replica = %self.id, "the leader's store is lost: it stands for election");

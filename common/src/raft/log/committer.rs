@@ -35,6 +35,10 @@ use super::sweep::SweepOrder;
 #[cfg(feature = "simulation")]
 const SIMULATED_SYNC: std::time::Duration = std::time::Duration::from_millis(1);
 
+/// Batches that would fill a memtable, if a simulated disk had any.
+#[cfg(feature = "simulation")]
+const SIMULATED_MEMTABLE: crate::limits::LogEntries = crate::limits::log_entries(20_000, 200);
+
 /// A batch that was written and is not on disk yet.
 struct Batch {
     /// Its number.
@@ -115,6 +119,9 @@ impl Committer {
             self.health.progress.begin(clock::now());
             let committed = match self.commit(&mut writes, &mut rows) {
                 Ok(batch) => {
+                    if batch.commit.is_multiple_of(SIMULATED_MEMTABLE.get()) {
+                        self.memtables[Space::Log as usize].respites().pretend();
+                    }
                     clock::sleep(clock::jittered(SIMULATED_SYNC)).await;
                     self.make_last(&batch)
                 }

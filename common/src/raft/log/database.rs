@@ -216,7 +216,7 @@ impl Database {
         Ok(self.fjall.disk_space()?)
     }
 
-    /// The keyspaces, for what their tables tell.
+    /// The keyspaces, in the order of [`Space`].
     pub(super) fn keyspaces(&self) -> [&Keyspace; 2] {
         [&self.raft, &self.log]
     }

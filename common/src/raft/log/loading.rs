@@ -17,7 +17,7 @@ use crate::raft::types::{Entry, LogId};
 
 use super::cache::Budget;
 use super::committer::Committer;
-use super::database::{Database, KEYSPACES};
+use super::database::{Database, KEYSPACES, Space};
 use super::error::Error;
 use super::health::Health;
 use super::keys::{self, GroupId, GroupRow};
@@ -59,6 +59,7 @@ pub(super) fn open(dir: &Path, options: Options) -> Result<Opened, OpenError> {
     let memtables = database
         .keyspaces()
         .map(|keyspace| MemtableBound::new(keyspace, options.memtable_bytes));
+    let respites = memtables[Space::Log as usize].respites();
     let committer = Committer {
         database: Arc::clone(&database),
         queue: Arc::clone(&queue),
@@ -83,6 +84,7 @@ pub(super) fn open(dir: &Path, options: Options) -> Result<Opened, OpenError> {
         commits,
         metrics,
         tables: Mutex::new(tables),
+        respites,
     };
     let stored = shared.load_all().map_err(|error| damaged(error.to_string()))?;
     *shared.groups.get_mut() = stored;

@@ -46,9 +46,10 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::ids::{RangeId, ReplicaId};
+use crate::raft::lsm::{Respite, Respites};
 use crate::raft::tables::TableWatch;
 use crate::raft::types::{Entry, LogId, Vote};
 
@@ -145,6 +146,7 @@ struct Shared {
     commits: Arc<AtomicU64>,
     metrics: Metrics,
     tables: Mutex<[TableWatch; 2]>,
+    respites: Respites,
 }
 
 /// A group of which something is in memory.
@@ -315,6 +317,12 @@ impl LogEngine {
     /// The log has failed, or is closed.
     pub async fn sync(&self) -> Result<(), Error> {
         self.shared.write(Vec::new(), true, None).await
+    }
+
+    /// Has each memtable of entries wait for the receiver before it is written out. What is purged meanwhile, and [synced](Self::sync), never
+    /// reaches a table. For one receiver at a time.
+    pub fn respites(&self) -> mpsc::Receiver<Respite> {
+        self.shared.respites.subscribe()
     }
 
     /// Becomes the first error when a write, an fsync or a read fails. The process must exit then.

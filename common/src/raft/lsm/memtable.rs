@@ -7,6 +7,7 @@ use std::thread::{self, JoinHandle};
 
 use fjall::{AbstractTree as _, KeyspaceCreateOptions};
 
+use super::respite::{Respites, Successor, Wait};
 use super::{Keyspace, fjalls};
 
 /// What fjall is told, bytes. A [`MemtableBound`] of less comes first; of a larger one this is what holds.
@@ -24,6 +25,9 @@ pub struct MemtableBound {
     bytes: u64,
     /// Puts a new memtable in place of the full one: too slow for a thread that others wait for.
     rotation: Option<JoinHandle<fjall::Result<bool>>>,
+    respites: Respites,
+    /// Set while the last memtable waits to be written out.
+    successor: Option<Successor>,
 }
 
 impl MemtableBound {
@@ -34,7 +38,15 @@ impl MemtableBound {
             keyspace: keyspace.clone(),
             bytes,
             rotation: None,
+            respites: Respites::default(),
+            successor: None,
         }
+    }
+
+    /// Where somebody may ask for time before each memtable is written out.
+    #[must_use]
+    pub fn respites(&self) -> Respites {
+        self.respites.clone()
     }
 
     /// To be called after each batch. A memtable past the bound is replaced in the background, and grows until that is done.
@@ -46,15 +58,23 @@ impl MemtableBound {
             return Ok(());
         };
         if let Some(rotation) = self.rotation.take_if(|rotation| rotation.is_finished()) {
+            self.successor = None;
             outcome(rotation)?;
         }
+        self.successor
+            .take_if(|next| !next.has_room(keyspace, self.bytes));
         if self.rotation.is_some() || keyspace.tree.active_memtable().size() <= self.bytes {
             return Ok(());
         }
+        let (successor, wait) = self.respites.begin(keyspace).unzip();
         let full = keyspace.clone();
+        let replace = move || match wait {
+            Some(wait) => replace_and_wait(&full, wait),
+            None => replace_memtable(&full),
+        };
         let thread = thread::Builder::new().name("memtable".to_owned());
-        match thread.spawn(move || replace_memtable(&full)) {
-            Ok(rotation) => self.rotation = Some(rotation),
+        match thread.spawn(replace) {
+            Ok(rotation) => (self.rotation, self.successor) = (Some(rotation), successor),
             // Slow is better than not at all.
             Err(_) => drop(replace_memtable(keyspace)?),
         }
@@ -65,6 +85,7 @@ impl MemtableBound {
 impl Drop for MemtableBound {
     /// The directory is free for another process only once nobody holds the keyspace.
     fn drop(&mut self) {
+        self.successor = None;
         if let Some(Err(error)) = self.rotation.take().map(outcome) {
             tracing::warn!(%error, "a memtable was not replaced");
         }
@@ -81,6 +102,17 @@ impl Drop for MemtableBound {
 pub fn replace_memtable(keyspace: &fjall::Keyspace) -> fjall::Result<bool> {
     drop(keyspace.tree.get_version_history_lock());
     keyspace.rotate_memtable()
+}
+
+/// As [`replace_memtable`], but the full one is written out only after `wait`.
+fn replace_and_wait(keyspace: &fjall::Keyspace, wait: Wait) -> fjall::Result<bool> {
+    drop(keyspace.tree.get_version_history_lock());
+    let is_sealed = keyspace.seal_memtable()?;
+    if is_sealed {
+        wait.run();
+        keyspace.request_flush();
+    }
+    Ok(is_sealed)
 }
 
 fn outcome(rotation: JoinHandle<fjall::Result<bool>>) -> fjall::Result<bool> {

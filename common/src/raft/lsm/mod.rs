@@ -6,12 +6,14 @@
 mod memtable;
 #[cfg(not(feature = "simulation"))]
 mod real;
+mod respite;
 #[cfg(feature = "simulation")]
 mod switch;
 
 pub use self::memtable::{MemtableBound, bounded_elsewhere, replace_memtable};
 #[cfg(not(feature = "simulation"))]
 pub use self::real::*;
+pub use self::respite::{Respite, Respites};
 #[cfg(feature = "simulation")]
 pub use self::switch::*;
 

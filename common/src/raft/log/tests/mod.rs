@@ -7,6 +7,7 @@ mod groups;
 mod purging;
 mod reading;
 mod renewal;
+mod respites;
 mod suite;
 
 use std::fs;
