@@ -196,7 +196,10 @@ mod tests {
             let rows = engine.row_cache_bytes + engine.overlay_bytes;
             let rest = rows + log.total_cache_bytes + waiting + feeds;
             let sum = tables + caches + rest as u64;
-            assert!(sum <= total && sum > total / 10 * 8, "{sum} of {total}");
+            // Nothing else is left over but what the log's memtables have no use for.
+            assert_eq!(log.memtable_bytes, (total / 32).min(32 * MIB));
+            let sum = sum + 4 * (total / 32 - log.memtable_bytes);
+            assert!(sum <= total && sum > total / 10 * 9, "{sum} of {total}");
         }
     }
 

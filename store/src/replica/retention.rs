@@ -49,7 +49,7 @@ const SENT_TIME: Duration = Duration::from_secs(600);
 const PURGE_ENTRIES: LogEntries = log_entries(256, 6);
 /// or for this many bytes.
 const PURGE_BYTES: u64 = 1 << 20;
-/// A log is [trimmed](crate::trim) if it has so many entries: that costs about as much as writing them into a table and merging it,
+/// A log is [trimmed](crate::trim) if it has so many entries: by estimate, fewer cost less to write into a table and merge,
 const TRIM_ENTRIES: LogEntries = log_entries(48, 2);
 /// or so many bytes.
 const TRIM_BYTES: u64 = 32 << 10;
