@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use holdfast_common::clock::{self, Instant};
@@ -35,8 +34,8 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
     let mut round = 0u32;
     let mut shortages = shortage::LastLook::default();
     while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
-        mind_the_engine(&host);
         let now = clock::now();
+        mind_the_engine(&host, now);
         // What sleeps and was asked for nothing has nothing that waits, and nothing to compact.
         let everybody = round.is_multiple_of(ROUNDS_PER_ROLL_CALL);
         let stirring: Vec<_> = host
@@ -77,15 +76,12 @@ async fn compact(replicas: &[Arc<Replica>], now: Instant) {
     }
 }
 
-/// Asking the engine takes its locks, so writes look at what it last said.
-fn mind_the_engine(host: &Host) {
+/// Tells those who go by how far behind it is.
+fn mind_the_engine(host: &Host, now: Instant) {
     let pressure = host.site.engine.pressure();
-    let (before, now) = (host.site.is_pressed(), pressure.is_high());
-    host.site.pressed.store(now, Ordering::Relaxed);
-    if now && !before {
-        pressure.causes().into_iter().for_each(metrics::stalled);
-        tracing::warn!(?pressure, "the engine is behind: writes are turned away");
-    }
+    host.site.flow.mind(&pressure, now);
+    host.site.disk.keep_for_merge(pressure.backlog.next_bytes);
+    metrics::behind(&pressure);
 }
 
 fn count(host: &Host) {

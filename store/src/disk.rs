@@ -28,6 +28,9 @@ const RESERVE_FILE: &str = "RESERVE";
 /// Size of the reserve file, bytes.
 const RESERVE_BYTES: u64 = 32 << 20;
 
+/// Bytes that a merge takes for a while where the engine is not behind. The usual reserve has room for that.
+const USUAL_MERGE_BYTES: u64 = 704 << 20;
+
 /// What the guard allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Limits {
@@ -93,6 +96,8 @@ pub(crate) struct DiskGuard {
     refusing: AtomicBool,
     short: AtomicBool,
     free: AtomicU64,
+    /// Bytes of that which a large merge is going to need.
+    kept: AtomicU64,
     capacity: Mutex<Capacity>,
 }
 
@@ -108,6 +113,7 @@ impl DiskGuard {
             refusing: AtomicBool::new(false),
             short: AtomicBool::new(false),
             free: AtomicU64::new(0),
+            kept: AtomicU64::new(0),
             capacity: Mutex::new(Capacity::default()),
         };
         guard.look()?;
@@ -134,6 +140,12 @@ impl DiskGuard {
         self.free.load(Ordering::Relaxed)
     }
 
+    /// Keeps room for a merge of so many bytes, from the next look on. Writes that took it would leave a store that can't merge, and so can't make room.
+    pub(crate) fn keep_for_merge(&self, bytes: u64) {
+        let kept = bytes.saturating_sub(USUAL_MERGE_BYTES);
+        self.kept.store(kept, Ordering::Relaxed);
+    }
+
     /// Looks again and again until `shutdown`.
     pub(crate) async fn watch(self: std::sync::Arc<Self>, shutdown: CancellationToken) {
         let mut ticks = clock::every(INTERVAL);
@@ -147,9 +159,12 @@ impl DiskGuard {
     }
 
     fn look(&self) -> io::Result<()> {
-        let capacity = measure(&self.dir)?;
+        let mut capacity = measure(&self.dir)?;
         self.free.store(capacity.available, Ordering::Relaxed);
         self.mind_the_reserve(capacity)?;
+        capacity.available = capacity
+            .available
+            .saturating_sub(self.kept.load(Ordering::Relaxed));
         let before = self.refuses_puts();
         let now = self.limits.refuse(capacity, before);
         let offered = self.limits.offer(capacity, now);
@@ -282,6 +297,18 @@ mod tests {
         assert!(limits.refuse(capacity(1_601, 160), false));
         assert!(limits.refuse(capacity(1_600, 159), false));
         assert!(!Limits::new(160, 0).refuse(capacity(u64::MAX, 160), false));
+    }
+
+    #[test]
+    fn puts_leave_the_room_that_a_large_merge_needs() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let guard = DiskGuard::new(dir.path(), Limits::new(1, 0)).expect("a guard");
+        for (merge, is_refused) in [(USUAL_MERGE_BYTES, false), (u64::MAX, true), (0, false)] {
+            guard.keep_for_merge(merge);
+            guard.look().expect("a look");
+            assert_eq!(guard.refuses_puts(), is_refused, "a merge of {merge} bytes");
+            assert!(guard.free() > 0);
+        }
     }
 
     #[test]

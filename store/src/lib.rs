@@ -31,6 +31,7 @@ pub mod engine;
 mod expiry;
 mod failpoint;
 mod feed;
+mod flow;
 mod heartbeat;
 mod hibernate;
 mod host;

@@ -11,6 +11,8 @@ use holdfast_common::telemetry::catalogue::describe;
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use parking_lot::Mutex;
 
+use crate::engine::Pressure;
+
 mod catalogue;
 mod check;
 mod feed;
@@ -158,6 +160,8 @@ struct Handles {
     lag_max: Mutex<BTreeMap<String, Gauge>>,
     stalls: [Counter; 3],
     pending_compaction: Gauge,
+    waiting_runs: Gauge,
+    paced: Histogram,
     /// By cache; hits first.
     cache_requests: [[Counter; 2]; 2],
     rows_fetched: Counter,
@@ -189,6 +193,8 @@ static HANDLES: LazyLock<Handles> = LazyLock::new(|| Handles {
     lag_max: Mutex::default(),
     stalls: STALLS.map(|cause| counter!("holdfast_engine_write_stalls_total", "cause" => cause)),
     pending_compaction: gauge!("holdfast_engine_pending_compaction_bytes"),
+    waiting_runs: gauge!("holdfast_engine_waiting_runs"),
+    paced: histogram!("holdfast_engine_write_delay_seconds"),
     rows_fetched: counter!("holdfast_engine_rows_fetched_total"),
     cache_requests: CACHES.map(|cache| {
         ["hit", "miss"].map(
@@ -306,9 +312,15 @@ pub(crate) fn fetched(rows: usize) {
     HANDLES.rows_fetched.increment(rows as u64);
 }
 
-/// So many bytes of tables are to be merged.
-pub(crate) fn pending_compaction(bytes: u64) {
-    HANDLES.pending_compaction.set(bytes as f64);
+/// The engine is so far behind with merging tables.
+pub(crate) fn behind(pressure: &Pressure) {
+    HANDLES.pending_compaction.set(pressure.backlog.due_bytes as f64);
+    HANDLES.waiting_runs.set(pressure.l0_runs as f64);
+}
+
+/// A write waits so long for its turn.
+pub(crate) fn paced(wait: Duration) {
+    HANDLES.paced.record(wait);
 }
 
 /// A cache was asked, and had what was asked for or not.

@@ -5,6 +5,7 @@
 //! share a look at the lease.
 
 mod reads;
+mod writes;
 
 use std::sync::Arc;
 
@@ -16,8 +17,7 @@ use holdfast_common::proto::check::{Check, Question, Report};
 use holdfast_common::proto::feed::{FeedRequest, Keep, Recall, Refused, Told};
 use holdfast_common::proto::hibernation::{AreYouThere, AskSupport, Sleep, Wake};
 use holdfast_common::proto::kv::{
-    Consistency, Error, ExplainWriteRequest, GetRequest, OnceRequest, ScanRequest, Target, WriteOutcome,
-    WriteRequest,
+    Consistency, Error, ExplainWriteRequest, GetRequest, OnceRequest, ScanRequest, Target, WriteRequest,
 };
 use holdfast_common::proto::merge::Absorb;
 use holdfast_common::proto::placement::{Step, StepError};
@@ -29,21 +29,14 @@ use serde::de::DeserializeOwned;
 use smallvec::SmallVec;
 
 use self::reads::{answer_soon, stale};
-use crate::command::{Write, bounds};
+use crate::command::Write;
 use crate::cut;
 use crate::feed;
 use crate::host::Host;
 use crate::machine::RangeMachine;
-use crate::memory::Held;
-use crate::metrics::{self, Op, Outcome};
 use crate::read::index::Waiting as WaitingRead;
-use crate::read::lease::Lease;
 use crate::replica::Replica;
-use crate::replica::writes::Waiting as WaitingWrite;
 use crate::trim;
-
-/// When a writer that the engine can't keep up with may come again, milliseconds.
-const PRESSURE_RETRY_MS: u32 = 100;
 
 /// What one socket read has brought so far.
 #[derive(Default)]
@@ -75,7 +68,7 @@ impl StoreService {
             return;
         };
         let Some(replica) = self.host.replica(get.target.range) else {
-            let error = self.missing(get.target, get.key.as_bytes());
+            let error = missing(&self.host, get.target, get.key.as_bytes());
             return WaitingRead::Get(get, reply).refuse(&error);
         };
         match get.consistency {
@@ -89,7 +82,7 @@ impl StoreService {
             return;
         };
         let Some(replica) = self.host.replica(get.target.range) else {
-            let error = self.missing(get.target, get.key.as_bytes());
+            let error = missing(&self.host, get.target, get.key.as_bytes());
             return WaitingRead::Explain(get, reply, request.arrived).refuse(&error);
         };
         let consistency = get.consistency;
@@ -105,24 +98,12 @@ impl StoreService {
             return;
         };
         let Some(replica) = self.host.replica(scan.target.range) else {
-            let error = self.missing(scan.target, scan.span.start());
+            let error = missing(&self.host, scan.target, scan.span.start());
             return WaitingRead::Scan(scan, reply).refuse(&error);
         };
         match scan.consistency {
             Consistency::Linearizable => self.gather(request.conn, replica, WaitingRead::Scan(scan, reply)),
             Consistency::Stale => stale(replica, WaitingRead::Scan(scan, reply)),
-        }
-    }
-
-    /// What to say of a range that this store does not have. It may have gone into another one, which has `key` now: routers have to hear of
-    /// that here, too, since the placement driver may not be there to tell them.
-    #[cold]
-    fn missing(&self, target: Target, key: &[u8]) -> Error {
-        let current = self.host.site.ranges.around(target.range, key);
-        if current.is_empty() {
-            Error::NoSuchRange
-        } else {
-            Error::StaleEpoch { current }
         }
     }
 
@@ -153,33 +134,10 @@ impl StoreService {
         }
     }
 
-    fn take_write(
-        &self,
-        request: &Request,
-        target: Target,
-        mut write: Write,
-        is_explained: bool,
-        reply: Reply,
-    ) {
-        if bounds::only_reads(&write) {
-            // It is carried out anew when it is repeated: what it has read is not remembered, and may have changed.
-            write.once = None;
-        }
-        let (replica, held) = match self.admit(target, &write) {
-            Ok(admitted) => admitted,
-            Err(error) => {
-                metrics::ops(Op::Write, Outcome::of(&error), 1);
-                return reply.send(proto::encode(&Err::<WriteOutcome, _>(error)));
-            }
+    fn take_write(&self, request: &Request, target: Target, write: Write, is_explained: bool, reply: Reply) {
+        let Some(replica) = writes::take(&self.host, request, target, write, is_explained, reply) else {
+            return;
         };
-        replica.enqueue(WaitingWrite {
-            write,
-            is_explained,
-            reply,
-            deadline: request.deadline,
-            arrived: request.arrived,
-            held,
-        });
         let mut gathered = self.gathered.entry(request.conn).or_default();
         if !gathered
             .proposers
@@ -188,41 +146,6 @@ impl StoreService {
         {
             gathered.proposers.push(replica);
         }
-    }
-
-    /// Whether a write may wait at this store to be proposed.
-    fn admit(&self, target: Target, write: &Write) -> Result<(Arc<Replica>, Held), Error> {
-        let key = write.key.as_bytes();
-        let replica = self.host.replica(target.range);
-        let replica = replica.ok_or_else(|| self.missing(target, key))?;
-        let admitted = replica.admit_key(target, key)?;
-        if !replica.leads() {
-            return Err(replica.not_leader());
-        }
-        bounds::check(write).map_err(Error::Invalid)?;
-        // Without a lease the key may be free by now.
-        if let Some(Err(Error::Locked(holder))) = admitted.locks.map(|locks| locks.admit(write))
-            && replica.lease() == Lease::Held
-            && replica.site.meetings.may_refuse(replica.range, write, holder.txn)
-        {
-            return Err(Error::Locked(holder));
-        }
-        if !replica.is_understood(write, admitted.is_marked) {
-            return Err(Error::NotReady(
-                "a store of this range runs a version without transactions over ranges".to_owned(),
-            ));
-        }
-        if bounds::takes_space(write) && replica.lacks_room() {
-            return Err(Error::DiskFull);
-        }
-        let held = replica.site.room.take(write.encoded_len());
-        let is_held_up = replica.site.is_pressed() && !bounds::frees_keys(write);
-        let Some(held) = held.filter(|_| !is_held_up) else {
-            return Err(Error::Busy {
-                retry_after_ms: PRESSURE_RETRY_MS,
-            });
-        };
-        Ok((replica, held))
     }
 
     fn step(&self, request: &Request, reply: Reply) {
@@ -349,7 +272,7 @@ impl StoreService {
         match self.host.replica(watch.target.range) {
             Some(replica) => feed::serve(replica, watch, reply),
             None => {
-                let error = self.missing(watch.target, watch.span.start());
+                let error = missing(&self.host, watch.target, watch.span.start());
                 // A stream of one item.
                 reply.send(proto::encode(&Err::<Told, Refused>(error.into())));
             }
@@ -431,6 +354,18 @@ impl Service for StoreService {
 
     fn closed(&self, conn: ConnId) {
         self.gathered.remove(&conn);
+    }
+}
+
+/// What to say of a range that this store does not have. It may have gone into another one, which has `key` now: routers have to hear of
+/// that here, too, since the placement driver may not be there to tell them.
+#[cold]
+fn missing(host: &Host, target: Target, key: &[u8]) -> Error {
+    let current = host.site.ranges.around(target.range, key);
+    if current.is_empty() {
+        Error::NoSuchRange
+    } else {
+        Error::StaleEpoch { current }
     }
 }
 

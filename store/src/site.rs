@@ -1,6 +1,5 @@
 //! What all replicas of a store share.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -17,6 +16,7 @@ use crate::cut::Cuts;
 use crate::disk::DiskGuard;
 use crate::engine::Engine;
 use crate::feed::Feeds;
+use crate::flow::Flow;
 use crate::hibernate::Dormitory;
 use crate::memory::Room;
 use crate::ranges::Ranges;
@@ -61,8 +61,8 @@ pub(crate) struct Site {
     pub alarm: Alarm,
     /// The store was removed from its cluster: nothing is served any more.
     pub removed: CancellationToken,
-    /// Set while the engine's background work is too far behind to take new writes.
-    pub pressed: AtomicBool,
+    /// Paces writes while the engine is behind.
+    pub flow: Flow,
     /// Who of its replicas sleeps, and on what.
     pub dormitory: Dormitory,
     /// What is known of whether replicas hold the same.
@@ -79,11 +79,6 @@ impl Site {
     /// What leaders here may count on.
     pub(crate) fn lease_terms(&self) -> Terms {
         self.terms.within(self.leases.shortest())
-    }
-
-    /// Whether the engine asks for a pause.
-    pub(crate) fn is_pressed(&self) -> bool {
-        self.pressed.load(Ordering::Relaxed)
     }
 
     /// What is "now" for expiry: the wall clock, but never before the last write's time.

@@ -28,6 +28,7 @@ use crate::disk::{self, DiskGuard, Limits};
 use crate::engine::{self, Engine};
 use crate::expiry;
 use crate::feed::{self, Feeds};
+use crate::flow::Flow;
 use crate::hibernate::liveness::Liveness;
 use crate::hibernate::pulse::Pulse;
 use crate::hibernate::support::Supports;
@@ -191,7 +192,7 @@ impl Store {
             meetings: Meetings::default(),
             alarm: Alarm::default(),
             removed: CancellationToken::new(),
-            pressed: AtomicBool::new(false),
+            flow: Flow::new(engine.memtable_bytes()),
             dormitory: dormitory(config, &timings, log.progress()),
             checks: Checks::new(config.check_pace()),
             cuts: Cuts::default(),

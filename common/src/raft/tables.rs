@@ -3,19 +3,15 @@
 //! them: one that is new in the first level was flushed, one that is new below it came of a merge, and one that is gone went
 //! into a merge. What came and went between two looks is missed.
 
+mod backlog;
+
 use std::collections::HashMap;
 
 use fjall::AbstractTree;
 
+pub use self::backlog::Backlog;
 use crate::raft::lsm::{self, Keyspace};
 use crate::telemetry::disk;
-
-/// Runs in the first level from which on fjall merges them (its default).
-const L0_RUNS: usize = 4;
-
-/// Size that the second level is kept to, and by how much each level is larger than the one above (fjall's defaults).
-const LEVEL_BASE_BYTES: u64 = 4 * 64 * 1024 * 1024;
-const LEVEL_RATIO: u64 = 10;
 
 /// A table by its id: its level, and its size in bytes.
 type Tables = HashMap<u64, (usize, u64)>;
@@ -35,7 +31,7 @@ struct Blocks {
     loaded_bytes: u64,
 }
 
-/// What was done between two looks, and what is left to do.
+/// What was done between two looks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Work {
     /// Bytes that memtables, and ingested rows, were written out as.
@@ -50,28 +46,25 @@ pub struct Work {
     pub blocks_loaded: u64,
     /// Bytes of those.
     pub loaded_bytes: u64,
-    /// Bytes that are to be merged, about, now.
-    pub pending_bytes: u64,
 }
 
 impl TableWatch {
     /// Begins with what there is.
     pub fn new(keyspace: &Keyspace) -> Self {
         Self {
-            tables: look(keyspace).0,
+            tables: look(keyspace),
             blocks: blocks(keyspace),
         }
     }
 
     /// What was done since the last call.
     pub fn observe(&mut self, keyspace: &Keyspace) -> Work {
-        let (tables, pending_bytes) = look(keyspace);
+        let tables = look(keyspace);
         let blocks = blocks(keyspace);
         let mut work = between(&self.tables, &tables);
         work.blocks_cached = blocks.cached - self.blocks.cached;
         work.blocks_loaded = blocks.loaded - self.blocks.loaded;
         work.loaded_bytes = blocks.loaded_bytes - self.blocks.loaded_bytes;
-        work.pending_bytes = pending_bytes;
         (self.tables, self.blocks) = (tables, blocks);
         work
     }
@@ -87,20 +80,17 @@ impl Work {
     }
 }
 
-/// The tables, and the bytes of them that are to be merged.
-fn look(keyspace: &Keyspace) -> (Tables, u64) {
+fn look(keyspace: &Keyspace) -> Tables {
     let Some(keyspace) = lsm::fjalls(keyspace) else {
-        return (Tables::default(), 0);
+        return Tables::default();
     };
     let version = keyspace.tree.current_version();
     let mut tables = Tables::with_capacity(version.table_count());
-    let mut pending = 0;
     for (at, level) in version.iter_levels().enumerate() {
         let found = level.iter().flat_map(|run| run.iter());
         tables.extend(found.map(|table| (table.id(), (at, table.metadata.file_size))));
-        pending += due(at, level.run_count(), level.size());
     }
-    (tables, pending)
+    tables
 }
 
 fn blocks(keyspace: &Keyspace) -> Blocks {
@@ -112,19 +102,6 @@ fn blocks(keyspace: &Keyspace) -> Blocks {
         cached: metrics.block_load_cached_count() as u64,
         loaded: metrics.block_load_io_count() as u64,
         loaded_bytes: metrics.block_io(),
-    }
-}
-
-/// What of a level is to be merged into the next one: all of the first when it has too many runs, else what is too much.
-fn due(level: usize, runs: usize, bytes: u64) -> u64 {
-    match level {
-        0 if runs >= L0_RUNS => bytes,
-        0 => 0,
-        below => {
-            let steps = u32::try_from(below - 1).unwrap_or(u32::MAX);
-            let target = LEVEL_BASE_BYTES.saturating_mul(LEVEL_RATIO.saturating_pow(steps));
-            bytes.saturating_sub(target)
-        }
     }
 }
 
@@ -163,14 +140,6 @@ mod tests {
         };
         assert_eq!(between(&before, &after), expected);
         assert_eq!(between(&after, &after), Work::default());
-    }
-
-    #[test]
-    fn what_is_over_a_levels_size_is_due() {
-        assert_eq!((due(0, 3, 900), due(0, 4, 900)), (0, 900));
-        assert_eq!(due(1, 1, LEVEL_BASE_BYTES), 0);
-        assert_eq!(due(1, 1, LEVEL_BASE_BYTES + 5), 5);
-        assert_eq!(due(2, 1, LEVEL_BASE_BYTES * 10 + 5), 5);
     }
 
     #[test]

@@ -1,7 +1,5 @@
 //! What readers, writers and watchers are told of keys that a transaction holds.
 
-use std::sync::atomic::Ordering;
-
 use futures::StreamExt;
 use holdfast_common::ids::SessionId;
 use holdfast_common::key::Span;
@@ -16,6 +14,7 @@ use holdfast_common::proto::{self, method};
 use holdfast_common::revision::Revision;
 
 use super::{Cluster, FIRST, Timers, deadline, eventually, key, text};
+use crate::flow::Limit;
 use crate::read::{point, scan};
 
 const TXN: TxnId = TxnId {
@@ -241,7 +240,7 @@ async fn what_frees_keys_is_taken_under_pressure() {
     let (address, target) = cluster.target(&key("a")).unwrap();
     cluster.lock(target, &[], &["a"]).await;
     // Until the next look at the engine.
-    let press = || cluster.store(1).host.site.pressed.store(true, Ordering::Relaxed);
+    let press = || cluster.store(1).host.site.flow.set(Limit::Stopped);
     for step in [TxnStep::Decide(TXN), TxnStep::Forget(TXN)] {
         let request = WriteRequest {
             session: SessionId::NONE,

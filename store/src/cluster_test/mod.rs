@@ -3,6 +3,7 @@
 mod check;
 mod cut;
 mod expiry;
+mod flow;
 mod hibernation;
 mod locks;
 mod membership;

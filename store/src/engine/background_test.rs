@@ -123,7 +123,7 @@ fn a_merge_without_room_is_put_off_and_all_else_goes_on() {
     let data = fjalls(&engine);
     let left_free = &Tree::tree_config(&data.tree).left_free;
     left_free.store(u64::MAX, Ordering::Relaxed);
-    // Four are merged. Fjall's one worker comes to that before it writes the last of them out.
+    // Four are merged.
     for value in ["1", "2", "3", "4", "5", "6"] {
         seal(&runtime, &engine, "a", value);
         until(&runtime, "a table", || data.sealed_memtable_count() == 0);
@@ -147,7 +147,7 @@ fn a_merge_that_was_begun_without_room_leaves_some_to_others() {
     let left_free = &Tree::tree_config(&data.tree).left_free;
     left_free.store(u64::MAX, Ordering::Relaxed);
     let value = "v".repeat(1 << 20);
-    // With twelve runs it is begun all the same. Fjall's one worker comes to that before it writes the last of them out.
+    // With twelve runs it is begun all the same.
     for _ in 0..16 {
         seal(&runtime, &engine, "a", &value);
         until(&runtime, "a table", || data.sealed_memtable_count() == 0);

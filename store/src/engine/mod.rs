@@ -33,6 +33,7 @@ use bytes::Bytes;
 use fjall::AbstractTree as _;
 use holdfast_common::clock;
 use holdfast_common::raft::lsm;
+use holdfast_common::raft::tables::Backlog;
 use tokio::sync::{oneshot, watch};
 
 pub use batch::{Batch, Row};
@@ -44,7 +45,7 @@ pub use view::{Rows, View};
 use committer::{Committer, Request, Shared};
 pub(crate) use hash::KeyHash;
 
-use crate::metrics::{self, Cache, Stall};
+use crate::metrics::{self, Cache};
 
 /// How an engine is opened.
 #[derive(Clone, Debug)]
@@ -60,9 +61,6 @@ pub struct Options {
     pub memtable_bytes: u64,
     /// Journal size at which the oldest memtables are written out, bytes.
     pub journal_bytes: u64,
-    /// Threads that write out memtables and merge tables. With more than one, fjall's first only writes memtables out, and
-    /// spins while the others merge: worth it on a machine with cores to spare.
-    pub worker_threads: usize,
     /// How long the data thread lets writes gather before it commits. Nobody waits for it: answers go out before, and
     /// views and syncs cut it short. The longer, the less is written: the newest version of a row is enough, and what a
     /// range remembers of an entry's outcomes is mostly forgotten again before it got here.
@@ -77,7 +75,6 @@ impl Default for Options {
             row_cache_bytes: 64 << 20,
             memtable_bytes: 64 << 20,
             journal_bytes: 256 << 20,
-            worker_threads: 1,
             gather: Duration::from_millis(500),
         }
     }
@@ -90,6 +87,7 @@ pub struct Engine(Arc<Inner>);
 struct Inner {
     shared: Arc<Shared>,
     overlay_bytes: usize,
+    memtable_bytes: u64,
     committer: Committer,
 }
 
@@ -111,31 +109,14 @@ pub struct Pressure {
     pub overlay_bytes: usize,
     /// Their bound.
     pub overlay_limit: usize,
-    /// Runs of tables that wait to be merged; commits slow down at 20 and stop at 30. A snapshot that was installed is one run of many
-    /// tables.
+    /// Runs of tables that wait to be merged; commits stop at 30. A snapshot that was installed is one run of many tables.
     pub l0_runs: usize,
+    /// What is to be merged.
+    pub backlog: Backlog,
     /// Memtables that wait to be written out; commits stop at 4.
     pub sealed_memtables: usize,
     /// Journals that wait for their memtables.
     pub journals: usize,
-}
-
-impl Pressure {
-    /// Whether new work should be refused: the bounds are not reached yet, and will be if it goes on.
-    pub fn is_high(&self) -> bool {
-        !self.causes().is_empty()
-    }
-
-    /// What is close to its bound.
-    pub(crate) fn causes(&self) -> Vec<Stall> {
-        let causes = [
-            (Stall::Overlay, self.overlay_bytes > self.overlay_limit / 2),
-            (Stall::Memtables, self.sealed_memtables >= 3),
-            (Stall::Tables, self.l0_runs >= 18),
-        ];
-        let high = causes.into_iter().filter(|(_, is_high)| *is_high);
-        high.map(|(cause, _)| cause).collect()
-    }
 }
 
 impl Drop for Inner {
@@ -156,6 +137,7 @@ impl Engine {
         Ok(Engine(Arc::new(Inner {
             shared,
             overlay_bytes: options.overlay_bytes,
+            memtable_bytes: options.memtable_bytes,
             committer,
         })))
     }
@@ -238,7 +220,11 @@ impl Engine {
         let work = tables.lock().observe(data);
         work.count();
         metrics::cache(Cache::Blocks, work.blocks_cached, work.blocks_loaded);
-        metrics::pending_compaction(work.pending_bytes);
+    }
+
+    /// Size at which a memtable is written out, bytes.
+    pub(crate) fn memtable_bytes(&self) -> u64 {
+        self.0.memtable_bytes
     }
 
     /// How far behind it is.
@@ -248,6 +234,7 @@ impl Engine {
             overlay_bytes: self.0.shared.pending_bytes(),
             overlay_limit: self.0.overlay_bytes,
             l0_runs: lsm::fjalls(data).map_or(0, |data| data.tree.l0_run_count()),
+            backlog: Backlog::of(data),
             sealed_memtables: data.sealed_memtable_count(),
             journals: db.journal_count(),
         }

@@ -36,7 +36,7 @@ pub(super) fn open(dir: &Path, options: &Options) -> Result<Opened, OpenError> {
         builder
             .cache_size(options.cache_bytes)
             .max_journaling_size(options.journal_bytes.max(64 << 20))
-            .worker_threads(options.worker_threads.max(1))
+            .worker_threads(lsm::WORKERS)
             .manual_journal_persist(true)
     };
     let db = lsm::open(dir, configured).map_err(refused)?;

@@ -174,7 +174,7 @@ impl Pass<'_> {
     async fn rest(&self, bytes: u64) {
         let seconds = bytes as f64 / self.pace.bytes_per_second.max(1) as f64;
         clock::sleep(Duration::from_secs_f64(seconds)).await;
-        while self.replica.site.is_pressed() {
+        while self.replica.site.flow.is_stopped() {
             clock::sleep(PRESSED).await;
         }
     }

@@ -106,13 +106,23 @@ pub const METRICS: &[Metric] = &[
     Metric::counter(
         "holdfast_engine_write_stalls_total",
         &[Label::one_of("cause", &STALLS)],
-        "Times that writes began to wait, or to be turned away, because the engine was behind: too many bytes not committed \
+        "Times that all writes began to wait, or to be turned away, because the engine was far behind: too many bytes not committed \
          (`overlay`), memtables not written out, or tables not merged.",
     ),
     Metric::gauge(
         "holdfast_engine_pending_compaction_bytes",
         &[],
         "Bytes of tables that are to be merged, about.",
+    ),
+    Metric::gauge(
+        "holdfast_engine_waiting_runs",
+        &[],
+        "Runs of tables that wait for their first merge. From 8 on writes are paced, with 26 they are turned away.",
+    ),
+    Metric::histogram(
+        "holdfast_engine_write_delay_seconds",
+        &[],
+        "Time that a write waited for its turn while the engine was behind; of those that waited.",
     ),
     Metric::counter(
         "holdfast_engine_cache_requests_total",

@@ -1,7 +1,7 @@
 //! Minutes of load and change on clusters of real processes, with figures: `just endurance`.
 //!
-//! Each test fails when a promise is broken, and prints what it measured. They take too long for every change. The crowd, the overload, the outage
-//! and fairness last `HOLDFAST_SECONDS` if that is given.
+//! Each test fails when a promise is broken, and prints what it measured. They take too long for every change. The crowd, the overload, the outage,
+//! the ingest and fairness last `HOLDFAST_SECONDS` if that is given.
 
 mod crowd;
 mod decommission;
@@ -11,6 +11,7 @@ mod filling;
 mod growth;
 mod hot;
 mod idle;
+mod ingest;
 mod large_move;
 mod memory;
 mod merging;

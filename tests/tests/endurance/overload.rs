@@ -188,6 +188,10 @@ async fn too_much_load_is_turned_away_and_the_rest_is_done() -> anyhow::Result<(
         .filter(|status| !matches!(status, 200..300 | 429 | 503))
         .collect();
     ensure!(odd.is_empty(), "answers other than done and not now: {odd:?}");
+    ensure!(
+        4 * under.seconds.least() >= under.seconds.middle(),
+        "a second with less than a quarter of the writes of others"
+    );
     let (most, under) = (most.pace(), under.pace());
     ensure!(
         under >= 0.7 * most,

@@ -20,9 +20,6 @@ use super::sweep::Garbage;
 /// Fjall moves on to the next journal file every 64 MB and, past this total, flushes what keeps the oldest from going, which is the
 /// `raft` keyspace: it fills slowly. Two files at a time, because what is removed at once keeps the disk busy at once.
 const MAX_JOURNAL_BYTES: u64 = 128 * 1024 * 1024;
-/// Threads that flush and compact. With more than one, fjall's first only flushes, and hands compactions it meets back to
-/// the queue as fast as it can: it burns a core for as long as another one compacts.
-const WORKERS: usize = 1;
 
 /// How many keyspaces there are.
 pub(super) const KEYSPACES: usize = 2;
@@ -96,7 +93,7 @@ impl Database {
                     .journal_compression(CompressionType::None)
                     .max_journaling_size(MAX_JOURNAL_BYTES)
                     .cache_size(options.block_cache_bytes)
-                    .worker_threads(WORKERS)
+                    .worker_threads(lsm::WORKERS)
             })?;
             let raft = fjall.keyspace(keys::RAFT_KEYSPACE, keyspace_options)?;
             let log = fjall.keyspace(keys::LOG_KEYSPACE, keyspace_options)?;

@@ -9,6 +9,8 @@ mod real;
 mod respite;
 #[cfg(feature = "simulation")]
 mod switch;
+#[cfg(test)]
+mod workers_test;
 
 pub use self::memtable::{MemtableBound, bounded_elsewhere, replace_memtable};
 #[cfg(not(feature = "simulation"))]
@@ -18,6 +20,10 @@ pub use self::respite::{Respite, Respites};
 pub use self::switch::*;
 
 use std::path::Path;
+
+/// A database's threads in the background: one writes memtables out, and one merges tables. A merge may take as long as many memtables take to
+/// fill, and commits stop while four of those wait.
+pub const WORKERS: usize = 2;
 
 /// How a database is opened.
 pub type Builder = fjall::DatabaseBuilder<fjall::Database>;
