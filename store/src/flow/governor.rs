@@ -4,7 +4,7 @@
 //! taken lately, a little more while few runs of tables wait and a little less while many do, and comes to rest where their number does. Each merge
 //! takes that number down by half or more at once, which is why it may move the limit only gently.
 //!
-//! As in TiKV's flow controller and RocksDB's delayed writes, the rate begins at the one that was measured, and is corrected from there.
+//! As in TiKV's flow controller, the rate begins at the one that was measured, and is corrected from there.
 
 use std::time::Duration;
 
