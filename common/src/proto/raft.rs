@@ -215,7 +215,7 @@ pub struct SnapshotHeader {
 /// One step of the transfer of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotMessage {
-    /// Begins a transfer, or asks how far it has come.
+    /// Begins a transfer, or asks how far it has come. One of no length keeps a place for the next.
     Offer(SnapshotHeader),
     /// A piece of the content.
     Chunk(SnapshotChunk),

@@ -6,10 +6,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::throttle::Throttle;
+use crate::blocking;
 
 /// Buffer for reading a file through its checksum.
 const READ_BYTES: usize = 256 * 1024;
@@ -57,7 +59,7 @@ impl Staging {
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
             if entry.file_type()?.is_file() {
-                fs::remove_file(entry.path())?;
+                remove(&entry.path())?;
             }
         }
         Ok(Arc::new(Self {
@@ -83,7 +85,7 @@ impl Staging {
     }
 }
 
-/// A file that goes when this goes.
+/// A file that goes soon after this has gone.
 #[derive(Debug)]
 pub(super) struct TempFile {
     path: PathBuf,
@@ -96,15 +98,26 @@ impl TempFile {
 }
 
 impl Drop for TempFile {
+    /// Freeing a large file takes the disk's time.
     fn drop(&mut self) {
-        match fs::remove_file(&self.path) {
-            Ok(()) => {}
-            // Never made, or taken by whoever installed it.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => {
-                tracing::warn!(path = %self.path.display(), %error, "a snapshot's file stays behind")
+        let path = std::mem::take(&mut self.path);
+        let removal = move || {
+            if let Err(error) = remove(&path) {
+                tracing::warn!(path = %path.display(), %error, "a snapshot's file stays behind");
             }
+        };
+        match Handle::try_current() {
+            Ok(_) => blocking::start(removal),
+            Err(_) => removal(),
         }
+    }
+}
+
+/// Removes a file that may never have been made, or been taken by whoever installed it.
+fn remove(file: &Path) -> io::Result<()> {
+    match fs::remove_file(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
     }
 }
 

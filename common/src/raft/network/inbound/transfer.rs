@@ -63,9 +63,9 @@ enum Phase {
 
 /// The file, and the right to have one.
 struct Staged {
-    name: TempFile,
-    /// Opened by the first chunk.
+    /// Opened by the first chunk. Closed before its name goes: the last of the two waits for the disk.
     file: Option<Arc<File>>,
+    name: TempFile,
     _place: Arc<Place>,
 }
 
@@ -128,6 +128,8 @@ where
                 self.metrics.failed.increment(1);
                 tracing::warn!(?route, %failure, "a snapshot could not be received");
             }
+            // It only kept a place for the snapshot that was being spooled.
+            (None, _) if self.header.len == 0 => {}
             (None, Phase::Receiving { have, .. }) => {
                 self.metrics.cancelled.increment(1);
                 tracing::info!(
@@ -234,9 +236,11 @@ impl Staged {
         blocking(move || file.write_all_at(&data, offset)).await
     }
 
-    /// Makes the file durable and tells its checksum, read back from it.
+    /// Makes the file durable and tells its checksum, read back from it. Once.
     async fn finish(&mut self) -> io::Result<u64> {
         let file = self.file().await?;
+        // Whoever installs it removes it.
+        self.file = None;
         let path = self.name.path().to_owned();
         blocking(move || {
             file.sync_all()?;

@@ -313,7 +313,11 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
             }
             sent = sending => sent.map(SnapshotResponse::new).map_err(|failure| {
                 snapshots.failed.increment(1);
-                tracing::warn!(route = ?self.route, store = %self.store, %failure, "a snapshot was not delivered");
+                if failure.is_waiting() {
+                    tracing::debug!(route = ?self.route, store = %self.store, %failure, "a snapshot has to wait");
+                } else {
+                    tracing::warn!(route = ?self.route, store = %self.store, %failure, "a snapshot was not delivered");
+                }
                 failure.into_streaming()
             }),
         }

@@ -1,5 +1,8 @@
 //! Sending a snapshot: spooled into a file, then streamed in chunks that are each acknowledged.
 //!
+//! Spooling writes all of the range to disk once more, so the receiver is asked for a place first, by the offer of a transfer without content. A store that
+//! is slow to take snapshots would otherwise have its healthy fellows spool one after the other in vain. (TiKV asks too: its "snapshot precheck".)
+//!
 //! A transfer has a name. When its connection breaks, it is offered again under that name, and the receiver says from
 //! where to go on. It is given up when attempts in a row make no progress, or when the receiver refuses it at the
 //! offer: then openraft takes a fresh snapshot and comes back after a pause.
@@ -65,6 +68,11 @@ pub(super) enum SendError {
 }
 
 impl SendError {
+    /// Whether it only has to wait for others to finish, here or there.
+    pub(super) fn is_waiting(&self) -> bool {
+        matches!(self, Self::Busy | Self::Refused(Refusal::Busy))
+    }
+
     /// openraft backs off from all of them: each attempt costs a pass over the data.
     pub(super) fn into_streaming(self) -> StreamingError<TypeConfig> {
         openraft::error::Unreachable::new(&self).into()
@@ -87,6 +95,10 @@ pub(super) async fn send(
     let Ok(Ok(_permit)) = clock::timeout(QUEUE_TIME, waiting).await else {
         return Err(SendError::Busy);
     };
+    let offer = |content| convert::snapshot_header(route, term, clock::random_id(), &snapshot.meta, content);
+    let receiver = Receiver { shared, store };
+    receiver.offer(&receiver.peer()?, offer((0, 0))).await?;
+
     let started = clock::now();
     let content = Content::spool(&shared.staging, spool)
         .await
@@ -95,19 +107,10 @@ pub(super) async fn send(
     // Written, and read back for its checksum.
     disk::written(disk::Kind::Snapshot, content.len);
     disk::read(disk::Kind::Snapshot, content.len);
-    let transfer = clock::random_id();
-    let header = convert::snapshot_header(
-        route,
-        term,
-        transfer,
-        &snapshot.meta,
-        (content.len, content.checksum),
-    );
     let started = clock::now();
     let mut sending = Transfer {
-        shared,
-        store,
-        header,
+        receiver,
+        header: offer((content.len, content.checksum)),
         content,
         acknowledged: 0,
     };
@@ -165,8 +168,7 @@ impl Content {
 
 /// A snapshot on its way.
 struct Transfer<'s> {
-    shared: &'s Arc<Shared>,
-    store: StoreId,
+    receiver: Receiver<'s>,
     header: SnapshotHeader,
     content: Content,
     /// Bytes that the receiver is known to have.
@@ -198,27 +200,17 @@ impl Transfer<'_> {
 
     /// Offers the snapshot, sends what the receiver lacks, and has it installed.
     async fn attempt(&mut self) -> Result<crate::proto::raft::Vote, SendError> {
-        let address = self
-            .shared
-            .resolve
-            .address(self.store)
-            .ok_or(Failure::NoAddress(self.store))?;
-        let peer = self.shared.client.peer(&address, Lane::Bulk);
-        let offer = SnapshotMessage::Offer(self.header.clone());
-        let answer = match self.answer(self.call(&peer, &offer)).await {
-            // It was not even begun: nothing that another attempt would change.
-            Err(SendError::Failed(Failure::Refused(refusal))) => return Err(SendError::Refused(refusal)),
-            other => other?,
-        };
-        match answer {
+        let peer = self.receiver.peer()?;
+        match self.receiver.offer(&peer, self.header.clone()).await? {
             SnapshotAnswer::Installed(vote) => return Ok(vote),
             SnapshotAnswer::Have(have) => self.acknowledged = have,
         }
         self.send_chunks(&peer).await?;
         let SnapshotHeader { route, transfer, .. } = self.header;
         let install = proto::encode(&SnapshotMessage::Install { route, transfer });
-        let deadline = clock::now() + self.shared.timings.install_timeout;
+        let deadline = clock::now() + self.receiver.shared.timings.install_timeout;
         match self
+            .receiver
             .answer(peer.call(method::RAFT_SNAPSHOT, install, deadline))
             .await?
         {
@@ -238,8 +230,13 @@ impl Transfer<'_> {
             if window.len() < WINDOW && offset < self.content.len {
                 let data = self.content.read(offset).await.map_err(SendError::Read)?;
                 disk::read(disk::Kind::Snapshot, data.len() as u64);
-                self.shared.staging.throttle.pass(data.len()).await;
-                self.shared.sent.snapshots.bytes.increment(data.len() as u64);
+                self.receiver.shared.staging.throttle.pass(data.len()).await;
+                self.receiver
+                    .shared
+                    .sent
+                    .snapshots
+                    .bytes
+                    .increment(data.len() as u64);
                 let SnapshotHeader { route, transfer, .. } = self.header;
                 let end = offset + data.len() as u64;
                 let chunk = SnapshotMessage::Chunk(SnapshotChunk {
@@ -248,10 +245,10 @@ impl Transfer<'_> {
                     offset,
                     data,
                 });
-                window.push_back((end, self.call(peer, &chunk)));
+                window.push_back((end, self.receiver.call(peer, &chunk)));
                 offset = end;
             } else if let Some((expected, call)) = window.pop_front() {
-                match self.answer(call).await? {
+                match self.receiver.answer(call).await? {
                     SnapshotAnswer::Have(have) if have == expected => self.acknowledged = have,
                     SnapshotAnswer::Have(have) => return Err(SendError::OutOfStep { have, expected }),
                     SnapshotAnswer::Installed(_) => return Ok(()),
@@ -259,6 +256,33 @@ impl Transfer<'_> {
             }
         }
         Ok(())
+    }
+}
+
+/// The store that a snapshot goes to.
+struct Receiver<'s> {
+    shared: &'s Arc<Shared>,
+    store: StoreId,
+}
+
+impl Receiver<'_> {
+    /// On the bulk lane, at its present address.
+    fn peer(&self) -> Result<Peer, Failure> {
+        let address = self.shared.resolve.address(self.store);
+        let address = address.ok_or(Failure::NoAddress(self.store))?;
+        Ok(self.shared.client.peer(&address, Lane::Bulk))
+    }
+
+    /// Begins a transfer, in the place of the one that was offered to the same replica before, or asks how far it has come.
+    async fn offer(&self, peer: &Peer, header: SnapshotHeader) -> Result<SnapshotAnswer, SendError> {
+        match self
+            .answer(self.call(peer, &SnapshotMessage::Offer(header)))
+            .await
+        {
+            // It was not even begun: nothing that another attempt would change.
+            Err(SendError::Failed(Failure::Refused(refusal))) => Err(SendError::Refused(refusal)),
+            other => other,
+        }
     }
 
     fn call(&self, peer: &Peer, message: &SnapshotMessage) -> Call {

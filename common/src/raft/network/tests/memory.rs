@@ -7,6 +7,7 @@ use std::io::{self, Write};
 use std::ops::RangeBounds;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
@@ -131,6 +132,8 @@ struct State {
     commands: Vec<Bytes>,
     /// Snapshots installed.
     installed: u64,
+    /// Snapshots written into files.
+    spooled: Arc<AtomicU64>,
     /// Whether it waits before each entry.
     is_stalled: bool,
 }
@@ -151,6 +154,11 @@ impl MemoryMachine {
         self.0.lock().installed
     }
 
+    /// Snapshots written into files so far.
+    pub(super) fn spooled(&self) -> u64 {
+        self.0.lock().spooled.load(Ordering::SeqCst)
+    }
+
     fn snapshot(&self) -> Option<Snapshot> {
         let state = self.0.lock().clone();
         state.applied?;
@@ -160,16 +168,17 @@ impl MemoryMachine {
         };
         Some(Snapshot {
             meta,
-            snapshot: SnapshotData::Local(Arc::new(CommandFile(state.commands))),
+            snapshot: SnapshotData::Local(Arc::new(CommandFile(state.commands, state.spooled))),
         })
     }
 }
 
-/// Commands as a file: each with its length before it.
-struct CommandFile(Vec<Bytes>);
+/// Commands as a file: each with its length before it. Counts how often one is written.
+struct CommandFile(Vec<Bytes>, Arc<AtomicU64>);
 
 impl Spool for CommandFile {
     fn spool(&self, path: &Path) -> io::Result<u64> {
+        self.1.fetch_add(1, Ordering::SeqCst);
         let mut content = Vec::new();
         for command in &self.0 {
             content.put_u32(command.len() as u32);

@@ -80,8 +80,8 @@ async fn a_snapshot_goes_on_where_its_connection_broke() {
     until("the snapshot is installed", || machine.installed() == 1).await;
     assert!(same(&machine.commands(), &commands));
     assert!(
-        newcomer.gate.offers.load(Ordering::SeqCst) >= 2,
-        "it was offered again"
+        newcomer.gate.offers.load(Ordering::SeqCst) >= 3,
+        "it was offered again, and the first offer only kept its place"
     );
     let offsets = newcomer.gate.chunk_offsets.lock().clone();
     assert_eq!(
@@ -109,6 +109,7 @@ async fn a_snapshot_that_is_refused_comes_again() {
         gate.chunk_offsets.lock().is_empty(),
         "nothing is sent that nobody wants"
     );
+    assert_eq!(cluster.process(1).machine(1).spooled(), 0, "nor written");
     newcomer.host.refuses_snapshots.store(false, Ordering::SeqCst);
     let machine = newcomer.machine(1);
     until("the snapshot is installed", || {
