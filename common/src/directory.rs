@@ -1,6 +1,6 @@
-//! A data directory is one process's at a time: whoever holds the lock on its file `LOCK`.
+//! Data directories: what they take on disk, and whose they are. Each is one process's at a time: whoever holds the lock on its file `LOCK`.
 
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
 use std::path::Path;
 use std::sync::mpsc;
@@ -37,6 +37,37 @@ fn hold_within(dir: &Path, patience: Duration) -> io::Result<Option<File>> {
     // Should nobody wait any more when it has the lock, it lets go at once.
     thread::spawn(move || sender.send(file.lock().map(|()| file)));
     taken.recv_timeout(patience).ok().transpose()
+}
+
+/// What a file system has where it is mounted, and may let nobody but root look into.
+const FILE_SYSTEMS_OWN: &str = "lost+found";
+
+/// Bytes of all files below `dir`; one that vanishes meanwhile counts as nothing. Blocks.
+///
+/// # Errors
+/// The file system does not answer.
+pub fn size(dir: &Path) -> io::Result<u64> {
+    let mut total = 0;
+    let mut pending = vec![dir.to_owned()];
+    while let Some(dir) = pending.pop() {
+        let entries = match fs::read_dir(&dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            entries => entries?,
+        };
+        for entry in entries {
+            let entry = entry?;
+            if entry.file_name() == FILE_SYSTEMS_OWN {
+                continue;
+            }
+            match entry.metadata() {
+                Ok(metadata) if metadata.is_dir() => pending.push(entry.path()),
+                Ok(metadata) => total += metadata.len(),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+    Ok(total)
 }
 
 #[cfg(test)]

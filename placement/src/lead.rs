@@ -7,7 +7,7 @@ use std::time::Duration;
 use holdfast_common::clock;
 use holdfast_common::ids::{OperatorId, ReplicaId, StoreId};
 use holdfast_common::proto::check::Findings;
-use holdfast_common::proto::placement::{Error, Heartbeat, HeartbeatAnswer, Step};
+use holdfast_common::proto::placement::{DiskPace, Error, Heartbeat, HeartbeatAnswer, Step};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -204,6 +204,15 @@ impl Lead {
         member.group.shared().hub().publish_leaders(accepted.leaders);
         self.wake();
         answer
+    }
+
+    /// Takes a store's word on whether its disk is slow.
+    pub fn note_disk_pace(&self, member: &Member, pace: DiskPace) {
+        let state = member.group.shared().state();
+        if state.present_stores().any(|store| store.id == pace.store) {
+            self.reports.lock().note_disk_pace(pace, member.now());
+            self.wake();
+        }
     }
 
     /// Takes a store's word on which ranges have replicas that differ.

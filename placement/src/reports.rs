@@ -9,7 +9,9 @@ use std::collections::{BTreeMap, HashMap};
 use holdfast_common::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::load::Load;
 use holdfast_common::proto::check::{Findings, Report};
-use holdfast_common::proto::placement::{Capacity, Heartbeat, Leading, PeerProgress, ReplicaReport};
+use holdfast_common::proto::placement::{
+    Capacity, DiskPace, Heartbeat, Leading, PeerProgress, ReplicaReport,
+};
 
 use crate::loads::Loads;
 use crate::strangers::Strangers;
@@ -30,6 +32,8 @@ pub struct Reports {
     loads: Loads,
     /// By store, the ranges whose replicas differ.
     differ: BTreeMap<StoreId, Vec<Report>>,
+    /// Stores whose disks are slow, and when each last said so.
+    slow: BTreeMap<StoreId, Millis>,
     /// Stores of which the state knows nothing.
     pub(crate) strangers: Strangers,
 }
@@ -295,6 +299,7 @@ impl Reports {
     pub fn forget_stores(&mut self, is_there: impl Fn(StoreId) -> bool) {
         self.stores.retain(|store, _| is_there(*store));
         self.differ.retain(|store, _| is_there(*store));
+        self.slow.retain(|store, _| is_there(*store));
         self.leaders.retain(|_, leader| is_there(leader.store));
     }
 
@@ -305,6 +310,19 @@ impl Reports {
             .iter()
             .find(|peer| peer.replica == replica)
             .copied()
+    }
+
+    /// Takes a store's word on whether its disk is slow.
+    pub fn note_disk_pace(&mut self, pace: DiskPace, now: Millis) {
+        match pace.is_slow {
+            true => self.slow.insert(pace.store, now),
+            false => self.slow.remove(&pace.store),
+        };
+    }
+
+    /// When a store last said that its disk is slow, unless it has said otherwise since.
+    pub fn said_slow(&self, store: StoreId) -> Option<Millis> {
+        self.slow.get(&store).copied()
     }
 
     /// Takes a store's word on which ranges have replicas that differ; true if that is not what it said before.

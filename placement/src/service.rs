@@ -12,8 +12,8 @@ use holdfast_common::net::{ErrorCode, PeerInfo, Reply, Request, Role, Service, S
 use holdfast_common::proto::access::{Told, WatchAccess};
 use holdfast_common::proto::check::Findings;
 use holdfast_common::proto::placement::{
-    AllocateIds, Error, Heartbeat, HeartbeatAnswer, IdBlock, Join, Joined, MapEvent, MapVersion, Register,
-    Registered, WatchMap,
+    AllocateIds, DiskPace, Error, Heartbeat, HeartbeatAnswer, IdBlock, Join, Joined, MapEvent, MapVersion,
+    Register, Registered, WatchMap,
 };
 use holdfast_common::proto::recovery::Lose;
 use holdfast_common::proto::{self, method};
@@ -154,14 +154,20 @@ impl Rpc {
             method::PLACEMENT_WATCH_MAP => self.watch(member, request, reply),
             method::PLACEMENT_WATCH_ACCESS => self.watch_access(member, request, reply),
             method::PLACEMENT_FINDINGS => {
-                let Some((findings, reply)) = read::<Findings>(request, reply) else {
-                    return;
-                };
-                let its_own = speaks_for(&request.peer, findings.store, &member.group.shared().state());
-                if its_own == Some(false) {
-                    return reply.fail(ErrorCode::Forbidden, "these are another store's findings");
+                if let Some((findings, reply)) =
+                    of_itself(&member, request, reply, |told: &Findings| told.store)
+                {
+                    respond(reply, &member.lead().map(|lead| lead.find(&member, findings)));
                 }
-                respond(reply, &member.lead().map(|lead| lead.find(&member, findings)));
+            }
+            method::PLACEMENT_DISK_PACE => {
+                if let Some((pace, reply)) = of_itself(&member, request, reply, |told: &DiskPace| told.store)
+                {
+                    respond(
+                        reply,
+                        &member.lead().map(|lead| lead.note_disk_pace(&member, pace)),
+                    );
+                }
             }
             method::PLACEMENT_REGISTER => {
                 let Some((register, reply)) = read::<Register>(request, reply) else {
@@ -229,6 +235,21 @@ fn read<T: DeserializeOwned>(request: &Request, reply: Reply) -> Option<(T, Repl
             None
         }
     }
+}
+
+/// Reads what a store says of itself, and refuses what it says of another.
+fn of_itself<T: DeserializeOwned>(
+    member: &Member,
+    request: &Request,
+    reply: Reply,
+    subject: impl Fn(&T) -> StoreId,
+) -> Option<(T, Reply)> {
+    let (told, reply) = read(request, reply)?;
+    if speaks_for(&request.peer, subject(&told), &member.group.shared().state()) == Some(false) {
+        reply.fail(ErrorCode::Forbidden, "this is for another store to say");
+        return None;
+    }
+    Some((told, reply))
 }
 
 fn respond<T: Serialize>(reply: Reply, answer: &Result<T, Error>) {

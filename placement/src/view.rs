@@ -19,6 +19,9 @@ pub type Millis = u64;
 /// One part in how many of what a store may fill should stay free.
 pub const SPARE: u64 = 20;
 
+/// For how long a store is believed that its disk is slow: it says so three times in as long.
+const SLOW_BELIEVED_MS: Millis = 30_000;
+
 /// Whether a store is there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
@@ -256,6 +259,12 @@ impl<'a> View<'a> {
     pub fn is_full(&self, store: StoreId) -> bool {
         let report = self.reports.store(store);
         report.is_some_and(|report| report.capacity.total > 0 && report.capacity.available == 0)
+    }
+
+    /// Whether a store has lately said that its disk does not keep up with its log: it gives leaderships away.
+    pub fn is_slow(&self, store: StoreId) -> bool {
+        let said = self.reports.said_slow(store);
+        said.is_some_and(|said| self.now.saturating_sub(said) < SLOW_BELIEVED_MS)
     }
 
     /// How a range is, by what was asked for.

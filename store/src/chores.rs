@@ -14,7 +14,7 @@ use crate::metrics::{self, Groups};
 use crate::read::lease::Voting;
 use crate::replica::Replica;
 use crate::replica::retention::Compaction;
-use crate::shortage;
+use crate::{shortage, slow_disk};
 
 /// Time between two rounds.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -33,6 +33,7 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
     let mut ticks = clock::every(INTERVAL);
     let mut round = 0u32;
     let mut shortages = shortage::LastLook::default();
+    let mut disk = slow_disk::Judge::default();
     while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
         let now = clock::now();
         mind_the_engine(&host, now);
@@ -48,6 +49,7 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
             replica.turn_away_late(now);
             replica.mind_silence(now);
         }
+        slow_disk::look(&host, &mut disk, &stirring, now);
         if everybody {
             shortage::look(&host, &mut shortages, now);
         }

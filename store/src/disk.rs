@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use holdfast_common::proto::placement::Capacity;
-use holdfast_common::{blocking, clock};
+use holdfast_common::{blocking, clock, directory};
 use parking_lot::Mutex;
 use rustix::fs::FallocateFlags;
 use tokio_util::sync::CancellationToken;
@@ -245,37 +245,9 @@ fn measure(dir: &Path) -> io::Result<Capacity> {
     let stat = rustix::fs::statvfs(dir)?;
     Ok(Capacity {
         total: stat.f_blocks * stat.f_frsize,
-        used: size_of(dir)?,
+        used: directory::size(dir)?,
         available: stat.f_bavail * stat.f_frsize,
     })
-}
-
-/// What a file system has where it is mounted, and may let nobody but root look into.
-const FILE_SYSTEMS_OWN: &str = "lost+found";
-
-/// Bytes of all files below `dir`; one that vanishes meanwhile counts as nothing.
-fn size_of(dir: &Path) -> io::Result<u64> {
-    let mut total = 0;
-    let mut pending = vec![dir.to_owned()];
-    while let Some(dir) = pending.pop() {
-        let entries = match fs::read_dir(&dir) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            entries => entries?,
-        };
-        for entry in entries {
-            let entry = entry?;
-            if entry.file_name() == FILE_SYSTEMS_OWN {
-                continue;
-            }
-            match entry.metadata() {
-                Ok(metadata) if metadata.is_dir() => pending.push(entry.path()),
-                Ok(metadata) => total += metadata.len(),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(error),
-            }
-        }
-    }
-    Ok(total)
 }
 
 #[cfg(test)]
@@ -361,7 +333,6 @@ mod tests {
         // On a disk of its own it has this as well, which is root's.
         fs::create_dir(dir.path().join("lost+found")).unwrap();
         fs::write(dir.path().join("lost+found/#12"), vec![0; 500]).unwrap();
-        assert_eq!(size_of(dir.path()).unwrap(), 1_000);
         let measured = measure(dir.path()).unwrap();
         assert!(measured.used == 1_000 && measured.total > measured.available);
     }

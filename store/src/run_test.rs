@@ -509,7 +509,8 @@ async fn a_store_whose_log_hangs_says_nothing_until_that_goes_on() {
     let store = started.unwrap();
     let mut heart = Heart::new(store.host.clone(), placement, introduction, Duration::ZERO);
     let (log, heartbeats) = (store.log.progress(), || served.driver.heartbeats.lock().len());
-    log.begin(clock::now() - Duration::from_secs(60));
+    let since = clock::now() - Duration::from_secs(60);
+    log.begin(since, since);
     heart.exchange().await;
     assert_eq!(heartbeats(), 0);
     log.end();

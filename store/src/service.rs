@@ -30,6 +30,7 @@ use smallvec::SmallVec;
 
 use self::reads::{answer_soon, stale};
 use crate::command::Write;
+use crate::complaints::Complaints;
 use crate::cut;
 use crate::feed;
 use crate::host::Host;
@@ -227,14 +228,6 @@ impl StoreService {
             reply.send(proto::encode(&trim::answer(&self.host, &question)));
         }
     }
-
-    fn short(&self, request: &Request, reply: Reply) {
-        if let Some((is_short, reply)) = decode::<bool>(request, reply) {
-            let (store, shortages) = (StoreId(request.peer.node_id), &self.host.site.shortages);
-            shortages.hear(store, is_short, clock::now());
-            reply.send(proto::encode(&()));
-        }
-    }
 }
 
 impl StoreService {
@@ -319,10 +312,19 @@ impl StoreService {
             method::STORE_COMPARED => self.compared(request, reply),
             method::STORE_KEEP => self.keep(request, reply),
             method::STORE_RECALL => self.recall(request, reply),
-            method::STORE_SHORT => self.short(request, reply),
+            method::STORE_SHORT => hear(&self.host.site.shortages, request, reply),
+            method::STORE_SLOW => hear(&self.host.site.slow_disks.elsewhere, request, reply),
             method::STORE_COPIED => self.copied(request, reply),
             _ => reply.fail(ErrorCode::UnknownMethod, "not a method of a store"),
         }
+    }
+}
+
+/// Another store says whether it has a trouble.
+fn hear(complaints: &Complaints, request: &Request, reply: Reply) {
+    if let Some((has_it, reply)) = decode::<bool>(request, reply) {
+        complaints.hear(StoreId(request.peer.node_id), has_it, clock::now());
+        reply.send(proto::encode(&()));
     }
 }
 

@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::addresses::Addresses;
 use crate::check::Checks;
+use crate::complaints::Complaints;
 use crate::cut::Cuts;
 use crate::disk::DiskGuard;
 use crate::engine::Engine;
@@ -23,7 +24,7 @@ use crate::ranges::Ranges;
 use crate::read::lease::Terms;
 use crate::replica::meetings::Meetings;
 use crate::replica::queue::Bounds;
-use crate::shortage::Shortages;
+use crate::slow_disk::SlowDisks;
 
 /// The store, as its replicas see it.
 pub(crate) struct Site {
@@ -48,7 +49,9 @@ pub(crate) struct Site {
     /// Refuses puts when the disk is nearly full.
     pub disk: Arc<DiskGuard>,
     /// Which of the other stores run short of room.
-    pub shortages: Shortages,
+    pub shortages: Complaints,
+    /// Whose disks do not keep up.
+    pub slow_disks: SlowDisks,
     /// Something happened that the placement driver should hear of soon.
     pub changed: Notify,
     /// Bounds on what waits at one replica.

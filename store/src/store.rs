@@ -22,6 +22,7 @@ use tokio_util::task::TaskTracker;
 use crate::addresses::Addresses;
 use crate::check::{self, Checks};
 use crate::chores;
+use crate::complaints::Complaints;
 use crate::config::Config;
 use crate::cut::Cuts;
 use crate::disk::{self, DiskGuard, Limits};
@@ -45,8 +46,8 @@ use crate::replica::Replica;
 use crate::replica::meetings::Meetings;
 use crate::replica::queue::Bounds;
 use crate::service::StoreService;
-use crate::shortage::Shortages;
 use crate::site::{Alarm, Site};
+use crate::slow_disk::SlowDisks;
 use crate::startup;
 use crate::trim;
 
@@ -182,7 +183,8 @@ impl Store {
             ranges: Ranges::default(),
             staging: staging.clone(),
             disk,
-            shortages: Shortages::default(),
+            shortages: Complaints::default(),
+            slow_disks: SlowDisks::default(),
             changed: Notify::new(),
             waiting: Bounds {
                 items: config.max_waiting,

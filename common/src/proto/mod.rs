@@ -95,6 +95,8 @@ pub mod method {
     pub const PLACEMENT_HEARTBEAT_PART: u16 = 0x030a;
     /// `()` → `Result<Vec<String>, placement::Error>`: what to dial for each placement member.
     pub const PLACEMENT_MEMBERS: u16 = 0x030b;
+    /// [`super::placement::DiskPace`] → `Result<(), placement::Error>`, from a store.
+    pub const PLACEMENT_DISK_PACE: u16 = 0x030c;
 
     /// [`super::placement::Step`] → `Result<(), placement::StepError>`, from the driver to a store.
     pub const STORE_STEP: u16 = 0x0401;
@@ -126,6 +128,8 @@ pub mod method {
     pub const STORE_SHORT: u16 = 0x040e;
     /// [`super::trim::AskCopied`] → [`super::trim::Copied`], between stores.
     pub const STORE_COPIED: u16 = 0x040f;
+    /// A `bool`, whether the disk of the store that calls is slow → `()`, between stores.
+    pub const STORE_SLOW: u16 = 0x0410;
 }
 
 /// Which methods a process with a certificate may call at a placement member or a store: the one table of who may say what.
@@ -134,7 +138,7 @@ pub mod method {
 /// | caller | at a placement member | at a store |
 /// |---|---|---|
 /// | placement member | the group's Raft messages, joining, the map | steps, surveys, checks |
-/// | store | registration, heartbeats, findings, ids, the map, the members | its groups' Raft messages, absorbing, sleep and wake, sums of replicas, shortages, what is copied, reads |
+/// | store | registration, heartbeats, findings, a slow disk, ids, the map, the members | its groups' Raft messages, absorbing, sleep and wake, sums of replicas, troubles with disks, what is copied, reads |
 /// | router | the map, the members, tokens | reads and writes |
 /// | tool of an operator | nothing | nothing |
 pub fn permitted(callee: Role, caller: Role, method: u16) -> bool {
@@ -152,6 +156,7 @@ pub fn permitted(callee: Role, caller: Role, method: u16) -> bool {
             | method::STORE_RECALL
             | method::STORE_SHORT
             | method::STORE_COPIED
+            | method::STORE_SLOW
     );
     match (callee, caller, method >> 8) {
         (_, Role::Admin, _) => false,

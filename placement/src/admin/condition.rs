@@ -102,6 +102,11 @@ impl Condition {
             let stores = listed(idle.into_iter().map(named));
             reasons.push(format!("no room is left on {stores}"));
         }
+        let slow = view.state.living_stores().filter(|store| view.is_slow(store.id));
+        let slow = listed(slow.map(named));
+        if !slow.is_empty() {
+            reasons.push(format!("the disk does not keep up with the log on {slow}"));
+        }
         let state = |store: &Store| store_state(store.intent, view.health(store.id));
         let absent = view.state.present_stores().filter(|store| state(store) != "up");
         let absent = absent.map(|store| format!("{} is {}", named(store), state(store)));
@@ -150,6 +155,7 @@ fn listed(what: impl Iterator<Item = String>) -> String {
 #[cfg(test)]
 mod tests {
     use holdfast_common::ids::StoreId;
+    use holdfast_common::proto::placement::DiskPace;
 
     use super::*;
     use crate::world::World;
@@ -189,6 +195,22 @@ mod tests {
         world.heartbeats();
         let leader = "puts are refused for want of room by store 1 (store-1)".to_owned();
         assert_eq!(told(&world), ("critical", vec![leader, follower]));
+    }
+
+    #[test]
+    fn a_slow_disk_is_told_until_its_store_says_no_more_of_it() {
+        let mut world = World::new(&["a", "b", "c"]);
+        world.replicate(&[2, 3]);
+        let pace = DiskPace {
+            store: StoreId(2),
+            is_slow: true,
+        };
+        world.reports.note_disk_pace(pace, world.now);
+        let reason = "the disk does not keep up with the log on store 2 (store-2)".to_owned();
+        assert_eq!(told(&world), ("degraded", vec![reason]));
+        world.now += 30_000;
+        world.heartbeats();
+        assert_eq!(told(&world), ("ok", Vec::new()));
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use holdfast_common::ids::{RangeId, StoreId};
 use holdfast_common::key::Key;
+use holdfast_common::proto::placement::DiskPace;
 use holdfast_common::range::{Descriptor, Role};
 
 use super::departure::{Departure, departure};
@@ -378,4 +379,17 @@ fn leaders_are_where_the_settings_want_them_and_then_all_is_still() {
         [4, 4, 4],
         "without a preference they are spread again"
     );
+}
+
+#[test]
+fn a_slow_disk_is_given_its_share_of_leaderships_once_it_keeps_up() {
+    let mut world = cluster(&["a", "b", "c"], 12, &[]);
+    for (is_slow, share) in [(true, 0..=0), (false, 3..=4)] {
+        let store = StoreId(3);
+        world
+            .reports
+            .note_disk_pace(DiskPace { store, is_slow }, world.now);
+        settle(&mut world, &BalanceLeaders);
+        assert!(share.contains(&leaders(&world)[2]), "{:?}", leaders(&world));
+    }
 }

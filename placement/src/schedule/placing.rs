@@ -111,7 +111,7 @@ pub(super) fn is_crowded(range: &Descriptor, zones: &BTreeSet<&String>, view: &V
 }
 
 /// The voters that could lead a range in place of the one that does: on stores that are up and are not to be emptied, with
-/// (nearly) everything in their log.
+/// (nearly) everything in their log. A slow disk leads only in the place of another.
 pub(super) fn heirs(range: &Descriptor, view: &View<'_>) -> Vec<Replica> {
     let Some(leader) = view.leader(range.id) else {
         return Vec::new();
@@ -120,6 +120,7 @@ pub(super) fn heirs(range: &Descriptor, view: &View<'_>) -> Vec<Replica> {
         replica.role == Role::Voter
             && replica.id != leader.replica
             && is_at_home(replica.store, view)
+            && (!view.is_slow(replica.store) || view.is_slow(leader.store))
             && view.progress(range.id, replica.id).is_some_and(|progress| {
                 progress.live && progress.lag_entries.is_some_and(|lag| lag <= NEARLY_THERE)
             })

@@ -225,7 +225,7 @@ async fn lead_elsewhere_while_the_log_hangs(cluster: Cluster) {
             .try_read(&address, target, "a", Consistency::Linearizable)
             .await;
         // Again and again: whatever is written there comes to an end.
-        log.begin(since);
+        log.begin(since, since);
         let leads = |store: &usize| {
             let replica = cluster.store(*store).host.replica(FIRST);
             replica.is_some_and(|replica| replica.leads())

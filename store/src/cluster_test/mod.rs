@@ -12,6 +12,7 @@ mod reads;
 mod recovery;
 mod restart;
 mod room;
+mod slow_disk;
 mod split;
 mod support;
 mod trim;

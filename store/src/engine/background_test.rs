@@ -18,6 +18,12 @@ fn fjalls(engine: &Engine) -> fjall::Keyspace {
     data.expect("a real disk").clone()
 }
 
+/// How many merges have found no room.
+fn put_off(engine: &Engine) -> usize {
+    let database = lsm::fjalls_database(&engine.0.shared.db);
+    database.expect("a real disk").compactions_put_off()
+}
+
 /// Commits a row, and puts a new memtable in place of the one that has it.
 fn seal(runtime: &Runtime, engine: &Engine, key: &str, value: &str) {
     engine.write(batch(&[(key, Some(value))]));
@@ -128,6 +134,7 @@ fn a_merge_without_room_is_put_off_and_all_else_goes_on() {
         seal(&runtime, &engine, "a", value);
         until(&runtime, "a table", || data.sealed_memtable_count() == 0);
     }
+    until(&runtime, "a merge that is put off", || put_off(&engine) > 0);
     assert!(engine.pressure().l0_runs >= 4);
     engine.write(batch(&[("b", Some("1"))]));
     let view = runtime.block_on(engine.view()).unwrap();
@@ -147,11 +154,17 @@ fn a_merge_that_was_begun_without_room_leaves_some_to_others() {
     let left_free = &Tree::tree_config(&data.tree).left_free;
     left_free.store(u64::MAX, Ordering::Relaxed);
     let value = "v".repeat(1 << 20);
-    // With twelve runs it is begun all the same.
-    for _ in 0..16 {
+    let write_out = || {
         seal(&runtime, &engine, "a", &value);
         until(&runtime, "a table", || data.sealed_memtable_count() == 0);
-    }
+    };
+    // With twelve runs it is begun all the same. One that is under way by now may have seen fewer.
+    (0..14).for_each(|_| write_out());
+    let before = put_off(&engine);
+    (0..2).for_each(|_| write_out());
+    until(&runtime, "a merge that is given up", || {
+        put_off(&engine) >= before + 2
+    });
     let runs = engine.pressure().l0_runs;
     assert!(runs >= 12, "{runs} runs are left");
     assert_eq!(data.get("a").unwrap().as_deref(), Some(value.as_bytes()));

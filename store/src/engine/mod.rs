@@ -115,8 +115,6 @@ pub struct Pressure {
     pub backlog: Backlog,
     /// Memtables that wait to be written out; commits stop at 4.
     pub sealed_memtables: usize,
-    /// Journals that wait for their memtables.
-    pub journals: usize,
 }
 
 impl Drop for Inner {
@@ -204,7 +202,7 @@ impl Engine {
         self.0.shared.failure.subscribe()
     }
 
-    /// What the engine takes.
+    /// What the engine takes. Blocks while its journal is written or synced.
     pub fn usage(&self) -> Usage {
         let Shared { db, data, .. } = &*self.0.shared;
         Usage {
@@ -227,16 +225,15 @@ impl Engine {
         self.0.memtable_bytes
     }
 
-    /// How far behind it is.
+    /// How far behind it is. Never waits for the disk.
     pub fn pressure(&self) -> Pressure {
-        let Shared { db, data, .. } = &*self.0.shared;
+        let data = &self.0.shared.data;
         Pressure {
             overlay_bytes: self.0.shared.pending_bytes(),
             overlay_limit: self.0.overlay_bytes,
             l0_runs: lsm::fjalls(data).map_or(0, |data| data.tree.l0_run_count()),
             backlog: Backlog::of(data),
             sealed_memtables: data.sealed_memtable_count(),
-            journals: db.journal_count(),
         }
     }
 

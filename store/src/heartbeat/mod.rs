@@ -21,7 +21,7 @@ use holdfast_common::placement_client::{Error as CallError, PlacementClient};
 use holdfast_common::proto::check::{Findings, Report};
 use holdfast_common::proto::method;
 use holdfast_common::proto::placement::{
-    AllocateIds, Error as Refusal, HeartbeatAnswer, IdBlock, Register, Registered, Step, StepError,
+    AllocateIds, DiskPace, Error as Refusal, HeartbeatAnswer, IdBlock, Register, Registered, Step, StepError,
 };
 
 use self::differ::{Differ, Message};
@@ -78,6 +78,8 @@ pub(crate) struct Heart {
     split_alone_after: Duration,
     /// What the driver was last told of ranges whose replicas differ, and when.
     findings: (Vec<Report>, Instant),
+    /// When it was last told that the disk is slow, unless it has been told otherwise since.
+    complained: Option<Instant>,
 }
 
 impl Heart {
@@ -103,6 +105,7 @@ impl Heart {
             is_stranger: false,
             split_alone_after,
             findings: (Vec::new(), clock::now()),
+            complained: None,
         }
     }
 
@@ -129,7 +132,10 @@ impl Heart {
         }
         let (replicas, messages) = self.look();
         match self.tell(messages).await {
-            Ok(()) => self.tell_findings().await,
+            Ok(()) => {
+                self.tell_findings().await;
+                self.tell_disk_pace().await;
+            }
             Err(error) => self.unheard(&error),
         }
         if self.is_stranger {
@@ -213,6 +219,26 @@ impl Heart {
         match heard.await {
             Ok(()) => self.findings = (findings.differ, clock::now()),
             Err(error) => tracing::warn!(%error, "the placement driver did not hear which replicas differ"),
+        }
+    }
+
+    /// Tells whether the disk is slow: when that changes, and again and again while it is. What is not heard is made up for by the next word, or by the
+    /// driver forgetting the last.
+    async fn tell_disk_pace(&mut self) {
+        let (now, is_slow) = (clock::now(), self.host.site.slow_disks.is_here());
+        if is_slow == self.complained.is_some() && self.complained.is_none_or(|when| now < when + REMIND) {
+            return;
+        }
+        self.complained = is_slow.then_some(now);
+        let pace = DiskPace {
+            store: self.host.site.store,
+            is_slow,
+        };
+        let heard = self
+            .placement
+            .call::<_, ()>(method::PLACEMENT_DISK_PACE, &pace, now + FIRST_INTERVAL);
+        if let Err(error) = heard.await {
+            tracing::debug!(%error, "the placement driver did not hear whether the disk is slow");
         }
     }
 

@@ -402,7 +402,7 @@ impl Replica {
         )
     }
 
-    pub(super) fn store_of(&self, replica: ReplicaId) -> Option<StoreId> {
+    pub(crate) fn store_of(&self, replica: ReplicaId) -> Option<StoreId> {
         let membership = self.stored_membership();
         membership.membership().get_node(&replica).map(|node| node.store)
     }

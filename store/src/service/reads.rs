@@ -71,7 +71,10 @@ fn answer_together(reads: Vec<(Arc<Replica>, WaitingRead)>, arrived: Instant) {
 /// See [`Replica::join_round`]. Out of line: a round is a task, which passes over the stack on its way, and reads under a lease need none.
 #[inline(never)]
 fn join_round(replica: &Arc<Replica>, read: WaitingRead) {
-    replica.join_round(read);
+    match replica.serves() {
+        true => replica.join_round(read),
+        false => read.refuse(&replica.not_leader()),
+    }
 }
 
 /// Answers a stale read, at once when it is known how stale.

@@ -95,7 +95,7 @@ fn leader(host: &Host, target: Target, write: &Write) -> Result<Arc<Replica>, Er
     let replica = host.replica(target.range);
     let replica = replica.ok_or_else(|| missing(host, target, key))?;
     let admitted = replica.admit_key(target, key)?;
-    if !replica.leads() {
+    if !replica.serves() {
         return Err(replica.not_leader());
     }
     bounds::check(write).map_err(Error::Invalid)?;

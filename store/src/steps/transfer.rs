@@ -5,6 +5,7 @@
 //! over all the same, because it was killed in that moment, this replica asks another, for as long as it leads. A
 //! transfer's voters ignore the lease, so this replica gives its lease up first.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,7 +41,7 @@ impl Replica {
         let peer = self.peers().into_iter().find(|peer| peer.id == to);
         if !is_there || !peer.is_some_and(|peer| self.can_take_over(&peer)) {
             return Err(StepError::Busy(format!(
-                "replica {to} is not live, not caught up, was just started or has no room"
+                "replica {to} is not live, not caught up, was just started, has no room or a slow disk"
             )));
         }
         self.transfer(to).await
@@ -63,6 +64,30 @@ impl Replica {
         fit.filter(|peer| !except.contains(&peer.id))
             .min_by_key(|peer| peer.lag)
             .map(|peer| peer.id)
+    }
+
+    /// Who is to lead because the disk here is [slow](crate::slow_disk): nobody unless it has yet to take something of this range, and a majority does
+    /// without it. Its vote would take as long as all else that it writes.
+    pub(crate) fn faster_successor(&self) -> Option<ReplicaId> {
+        let last = self.raft.metrics().borrow_watched().last_log_index;
+        if !self.serves() || self.matched(self.id) >= last {
+            return None;
+        }
+        let (fast, slow): (Vec<_>, Vec<_>) = self
+            .peers()
+            .into_iter()
+            .partition(|peer| self.can_take_over(peer) && !self.has_slow_disk(peer.id));
+        let is_majority = |voters: &BTreeSet<ReplicaId>| {
+            2 * fast.iter().filter(|peer| voters.contains(&peer.id)).count() > voters.len()
+        };
+        let does_without = self.membership().get_joint_config().iter().all(is_majority);
+        let slow: Vec<_> = slow.iter().map(|peer| peer.id).collect();
+        does_without.then(|| self.successor(&slow))?
+    }
+
+    /// Whether it leads, and has not begun to hand that over with a slow disk. Its core would answer nobody then until it has written down who is next.
+    pub(crate) fn serves(&self) -> bool {
+        self.leads() && !(self.site.slow_disks.is_here() && self.standing().renounced_term >= self.term())
     }
 
     /// Begins a transfer, fit or not, and waits until the leadership has left this replica.
@@ -124,6 +149,12 @@ impl Replica {
 
     fn can_take_over(&self, peer: &Peer) -> bool {
         let fit = peer.live && peer.lag.is_some_and(|lag| lag <= MAX_LAG);
-        fit && !self.is_just_started(peer.id) && !self.leaves_alone(peer.id)
+        let is_slower = self.has_slow_disk(peer.id) && !self.site.slow_disks.is_here();
+        fit && !is_slower && !self.is_just_started(peer.id) && !self.leaves_alone(peer.id)
+    }
+
+    fn has_slow_disk(&self, other: ReplicaId) -> bool {
+        self.store_of(other)
+            .is_some_and(|store| self.site.slow_disks.is_at(store, clock::now()))
     }
 }

@@ -16,7 +16,11 @@ pub struct Tracer {
 }
 
 impl Tracer {
-    pub(super) fn attach(pid: u32, sync: Sync) -> anyhow::Result<Self> {
+    /// Answers those of process `pid` from now on.
+    ///
+    /// # Errors
+    /// `strace` is missing, or may not trace.
+    pub fn attach(pid: u32, sync: Sync) -> anyhow::Result<Self> {
         let what = match sync {
             Sync::Delayed(ms) => format!("delay_enter={}", ms * 1_000),
             Sync::Fails => "error=EIO".to_owned(),

@@ -20,6 +20,7 @@ mod overload;
 mod probe;
 mod restart;
 mod scan;
+mod slow_disk;
 mod steady;
 
 use std::time::Duration;

@@ -14,14 +14,15 @@ use crate::{MINUTE, cluster, cut};
 
 const CLIENTS: usize = 64;
 const KEYS: usize = 50_000;
-const RANGES: usize = 8;
+pub(crate) const RANGES: usize = 8;
 const LENGTH: Duration = Duration::from_secs(300);
 /// Caches and memtables have filled by then.
 const WARM_UP: Duration = Duration::from_secs(60);
 /// What a process may have more, on average, in the last third of the time after the warm-up than in the first.
 pub(crate) const MAX_GROWTH_MIB: u64 = 64;
 
-fn start(
+/// Starts clients that write to [`RANGES`] ranges until `stop`; none of their writes may fail.
+pub(crate) fn start(
     client: &Client,
     stop: &Arc<AtomicBool>,
     done: &Arc<AtomicUsize>,

@@ -84,7 +84,7 @@ impl Committer {
         let mut writes = Vec::new();
         let mut rows = Vec::new();
         while self.queue.take(&mut writes, true) != Taken::Closed {
-            self.health.progress.begin(clock::now());
+            self.begin(&writes);
             let committed = self
                 .commit(&mut writes, &mut rows)
                 .and_then(|batch| self.make_last(&batch));
@@ -116,7 +116,7 @@ impl Committer {
                 }
                 Taken::Writes => {}
             }
-            self.health.progress.begin(clock::now());
+            self.begin(&writes);
             let committed = match self.commit(&mut writes, &mut rows) {
                 Ok(batch) => {
                     if batch.commit.is_multiple_of(SIMULATED_MEMTABLE.get()) {
@@ -138,6 +138,13 @@ impl Committer {
         if let Err(error) = self.database.sync() {
             self.give_up(error, writes);
         }
+    }
+
+    /// Lets others see since when these writes wait.
+    fn begin(&self, writes: &[Write]) {
+        let now = clock::now();
+        let asked = writes.iter().find_map(|write| write.done.since());
+        self.health.progress.begin(asked.unwrap_or(now), now);
     }
 
     /// Makes one batch of the writes.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use fjall::compaction::filter::Factory;
 use fjall::config::CompressionPolicy;
+use fjall::util::prefix_to_range;
 use fjall::{CompressionType, KeyspaceCreateOptions, PersistMode};
 use parking_lot::Mutex;
 
@@ -124,6 +125,14 @@ impl Database {
         snapshot.prefix(&self.raft, prefix).map(row)
     }
 
+    /// As [`Database::scan`], but without the wait for a batch that is being written, which is a wait for the disk: a part of that may show.
+    pub(super) fn newest(
+        &self,
+        prefix: &[u8],
+    ) -> impl Iterator<Item = Result<(Bytes, Bytes), Error>> + use<> {
+        self.raft.range(prefix_to_range(prefix)).map(row)
+    }
+
     /// The newest version of a group's entry, or none. Reads a single block, since the tables' filters say which of them has
     /// it; in a log that was made without filters, one of each table.
     pub(super) fn entry(&self, group: GroupId, index: u64) -> Result<Option<Bytes>, Error> {
@@ -206,11 +215,6 @@ impl Database {
     /// Makes every batch so far survive a crash of the process.
     pub(super) fn flush(&self) -> Result<(), Error> {
         Ok(self.fjall.persist(PersistMode::Buffer)?)
-    }
-
-    /// Bytes on disk, journals included.
-    pub(super) fn disk_bytes(&self) -> Result<u64, Error> {
-        Ok(self.fjall.disk_space()?)
     }
 
     /// The keyspaces, in the order of [`Space`].

@@ -19,6 +19,7 @@ use super::cache::Budget;
 use super::committer::Committer;
 use super::database::{Database, KEYSPACES, Space};
 use super::error::Error;
+use super::footprint::Footprint;
 use super::health::Health;
 use super::keys::{self, GroupId, GroupRow};
 use super::leaders::Leaders;
@@ -82,7 +83,7 @@ pub(super) fn open(dir: &Path, options: Options) -> Result<Opened, OpenError> {
         budget: Arc::new(Budget::new(options.total_cache_bytes, options.group_cache_bytes)),
         groups: Mutex::new(HashMap::new()),
         commits,
-        metrics,
+        footprint: Footprint::new(dir, metrics),
         tables: Mutex::new(tables),
         respites,
     };

@@ -19,6 +19,7 @@ mod cache;
 mod committer;
 mod database;
 mod error;
+mod footprint;
 mod format;
 mod group;
 mod health;
@@ -43,6 +44,7 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -61,6 +63,7 @@ pub use super::journal::OpenError;
 
 use self::cache::Budget;
 use self::database::{Database, Row};
+use self::footprint::Footprint;
 use self::group::Group;
 use self::health::Health;
 use self::keys::GroupRow;
@@ -144,7 +147,7 @@ struct Shared {
     budget: Arc<Budget>,
     groups: Mutex<HashMap<GroupId, Known>>,
     commits: Arc<AtomicU64>,
-    metrics: Metrics,
+    footprint: Arc<Footprint>,
     tables: Mutex<[TableWatch; 2]>,
     respites: Respites,
 }
@@ -272,10 +275,10 @@ impl LogEngine {
         self.shared.database.get(&keys::local(key))
     }
 
-    /// The local records whose keys begin with `prefix`, in order of key, as they stood at one moment.
+    /// The local records whose keys begin with `prefix`, in order of key. It waits for no commit, and may show a part of one that is under way.
     pub fn local_scan(&self, prefix: &[u8]) -> Result<Vec<(Bytes, Bytes)>, Error> {
         self.shared.health.check()?;
-        let rows = self.shared.database.scan(&keys::local(prefix));
+        let rows = self.shared.database.newest(&keys::local(prefix));
         rows.map(|row| {
             let (key, value) = row?;
             let own = keys::local_of(&key).map_or_else(Bytes::new, |own| key.slice_ref(own));
@@ -335,22 +338,32 @@ impl LogEngine {
         self.shared.health.progress.clone()
     }
 
+    /// For tests: has the disk hang from now on, as in a sync, until what is returned is dropped, and for `longest` at most.
+    #[doc(hidden)]
+    pub fn hang(&self, longest: Duration) -> impl Sized + use<> {
+        let (begun, has_begun) = std::sync::mpsc::channel::<()>();
+        let (end, has_ended) = std::sync::mpsc::channel::<()>();
+        let fjall = self.shared.database.fjalls();
+        std::thread::spawn(move || {
+            let _journal = fjall.as_ref().map(fjall::Database::hold_journal);
+            drop(begun);
+            has_ended.recv_timeout(longest).ok();
+        });
+        has_begun.recv().ok();
+        end
+    }
+
     /// Batches committed over the life of the directory.
     pub fn commits(&self) -> u64 {
         self.shared.commits.load(Ordering::Relaxed)
     }
 
-    /// Measures what the log takes on disk, and what its tables had read and written since the last call. Looks at a few
-    /// files' sizes; to be called every few seconds.
+    /// Measures what the log takes on disk, and what its tables had read and written since the last call. Never waits for the
+    /// disk; to be called every few seconds, within a runtime.
     pub fn observe(&self) {
-        let Shared {
-            database, metrics, ..
-        } = &*self.shared;
-        if let Ok(bytes) = database.disk_bytes() {
-            metrics.observe_size(bytes);
-        }
+        self.shared.footprint.measure();
         let mut watches = self.shared.tables.lock();
-        for (watch, keyspace) in watches.iter_mut().zip(database.keyspaces()) {
+        for (watch, keyspace) in watches.iter_mut().zip(self.shared.database.keyspaces()) {
             watch.observe(keyspace).count();
         }
     }

@@ -7,14 +7,21 @@ use parking_lot::Mutex;
 
 use crate::clock::Instant;
 
-/// Since when the log has been at the batch that it is at, if it is at one. Clones share it, and keep no log open.
+/// The batch that the log is at, if it is at one. Clones share it, and keep no log open.
 #[derive(Clone, Debug, Default)]
-pub struct Progress(Arc<Mutex<Option<Instant>>>);
+pub struct Progress(Arc<Mutex<Option<Batch>>>);
+
+#[derive(Clone, Copy, Debug)]
+struct Batch {
+    /// When the first of its entries was appended.
+    asked: Instant,
+    begun: Instant,
+}
 
 impl Progress {
-    /// A batch is begun.
-    pub fn begin(&self, now: Instant) {
-        *self.0.lock() = Some(now);
+    /// A batch is begun, of which the first was `asked` for then.
+    pub fn begin(&self, asked: Instant, now: Instant) {
+        *self.0.lock() = Some(Batch { asked, begun: now });
     }
 
     /// The batch is as lasting as it was to be, or has failed.
@@ -24,7 +31,13 @@ impl Progress {
 
     /// For how long one batch has held up whatever came after it; zero if there is none.
     pub fn held_up_for(&self, now: Instant) -> Duration {
-        let since = *self.0.lock();
-        since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
+        let batch = *self.0.lock();
+        batch.map_or(Duration::ZERO, |batch| now.saturating_duration_since(batch.begun))
+    }
+
+    /// For how long the oldest entry that is not on disk has waited, for batches before its own too; zero between two batches.
+    pub fn behind_by(&self, now: Instant) -> Duration {
+        let batch = *self.0.lock();
+        batch.map_or(Duration::ZERO, |batch| now.saturating_duration_since(batch.asked))
     }
 }

@@ -73,6 +73,14 @@ impl Write {
 }
 
 impl Done {
+    /// When it was asked for, if it is an append.
+    pub(super) fn since(&self) -> Option<Instant> {
+        match self {
+            Self::Append { since, .. } => Some(*since),
+            _ => None,
+        }
+    }
+
     /// Notes the success in the group's state, and returns who is to be told of it.
     pub(super) fn succeed(self, now: Instant, metrics: &Metrics) -> Option<Waiter> {
         match self {

@@ -154,14 +154,6 @@ impl Database {
             Self::Simulated(_) => Ok(0),
         }
     }
-
-    /// Journals.
-    pub fn journal_count(&self) -> usize {
-        match self {
-            Self::Real(database) => database.journal_count(),
-            Self::Simulated(_) => 1,
-        }
-    }
 }
 
 impl Keyspace {

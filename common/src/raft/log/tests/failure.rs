@@ -1,6 +1,7 @@
-//! What happens when the disk gives up.
+//! What happens when the disk gives up, or hangs.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::executor::block_on;
@@ -129,4 +130,28 @@ async fn a_directory_of_another_format_is_refused_untouched() {
         std::fs::read(dir.path().join("acknowledged")).expect("read"),
         before
     );
+}
+
+#[tokio::test]
+async fn who_only_looks_does_not_wait_for_a_disk_that_hangs() {
+    let dir = directory();
+    let engine = open(dir.path());
+    let record = LocalWrite::Put(Bytes::from("a"), Bytes::from("1"));
+    engine.local_commit(vec![record]).await.expect("committed");
+    let hanging = engine.hang(Duration::from_secs(30));
+    let commits = engine.commits();
+    let mut log = group(&engine, 1);
+    let appended = begin_append(&mut log, vec![entry(1, 0)]).await;
+    let asked = clock::now();
+    while !engine.shared.database.commit.is_locked() {
+        clock::sleep(Duration::from_millis(1)).await;
+    }
+
+    engine.observe();
+    assert_eq!(engine.local_scan(b"a").expect("scanned").len(), 1);
+    assert_eq!(engine.commits(), commits, "it has waited until the disk went on");
+    let later = asked + Duration::from_secs(5);
+    assert!(engine.progress().behind_by(later) >= Duration::from_secs(5));
+    drop(hanging);
+    appended.await.expect("appended");
 }
