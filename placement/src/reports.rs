@@ -9,9 +9,8 @@ use std::collections::{BTreeMap, HashMap};
 use holdfast_common::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::load::Load;
 use holdfast_common::proto::check::{Findings, Report};
-use holdfast_common::proto::placement::{
-    Capacity, DiskPace, Heartbeat, Leading, PeerProgress, ReplicaReport,
-};
+use holdfast_common::proto::disk::DiskPace;
+use holdfast_common::proto::placement::{Capacity, Heartbeat, Leading, PeerProgress, ReplicaReport};
 
 use crate::loads::Loads;
 use crate::strangers::Strangers;

@@ -11,9 +11,10 @@ use holdfast_common::ids::StoreId;
 use holdfast_common::net::{ErrorCode, PeerInfo, Reply, Request, Role, Service, StreamReply};
 use holdfast_common::proto::access::{Told, WatchAccess};
 use holdfast_common::proto::check::Findings;
+use holdfast_common::proto::disk::DiskPace;
 use holdfast_common::proto::placement::{
-    AllocateIds, DiskPace, Error, Heartbeat, HeartbeatAnswer, IdBlock, Join, Joined, MapEvent, MapVersion,
-    Register, Registered, WatchMap,
+    AllocateIds, Error, Heartbeat, HeartbeatAnswer, IdBlock, Join, Joined, MapEvent, MapVersion, Register,
+    Registered, WatchMap,
 };
 use holdfast_common::proto::recovery::Lose;
 use holdfast_common::proto::{self, method};

@@ -8,6 +8,7 @@
 pub mod access;
 pub mod check;
 pub mod cut;
+pub mod disk;
 pub mod feed;
 pub mod hibernation;
 pub mod kv;
@@ -95,7 +96,7 @@ pub mod method {
     pub const PLACEMENT_HEARTBEAT_PART: u16 = 0x030a;
     /// `()` → `Result<Vec<String>, placement::Error>`: what to dial for each placement member.
     pub const PLACEMENT_MEMBERS: u16 = 0x030b;
-    /// [`super::placement::DiskPace`] → `Result<(), placement::Error>`, from a store.
+    /// [`super::disk::DiskPace`] → `Result<(), placement::Error>`, from a store.
     pub const PLACEMENT_DISK_PACE: u16 = 0x030c;
 
     /// [`super::placement::Step`] → `Result<(), placement::StepError>`, from the driver to a store.

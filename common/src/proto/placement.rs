@@ -179,15 +179,6 @@ pub struct Heartbeat {
     pub gone: Vec<ReplicaId>,
 }
 
-/// Whether a store's disk keeps up with its log. Told when that changes, and every ten seconds while it doesn't.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DiskPace {
-    /// The store.
-    pub store: StoreId,
-    /// It doesn't: the store is to be given no leaderships.
-    pub is_slow: bool,
-}
-
 /// Disk space of a store, bytes. Heartbeats tell of what the store lets be filled: its reserve and what is beyond its soft
 /// limit are not in it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -155,7 +155,7 @@ fn listed(what: impl Iterator<Item = String>) -> String {
 #[cfg(test)]
 mod tests {
     use holdfast_common::ids::StoreId;
-    use holdfast_common::proto::placement::DiskPace;
+    use holdfast_common::proto::disk::DiskPace;
 
     use super::*;
     use crate::world::World;

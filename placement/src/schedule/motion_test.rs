@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use holdfast_common::ids::{RangeId, StoreId};
 use holdfast_common::key::Key;
-use holdfast_common::proto::placement::DiskPace;
+use holdfast_common::proto::disk::DiskPace;
 use holdfast_common::range::{Descriptor, Role};
 
 use super::departure::{Departure, departure};

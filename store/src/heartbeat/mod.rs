@@ -19,9 +19,10 @@ use std::time::Duration;
 use holdfast_common::clock::{self, Instant};
 use holdfast_common::placement_client::{Error as CallError, PlacementClient};
 use holdfast_common::proto::check::{Findings, Report};
+use holdfast_common::proto::disk::DiskPace;
 use holdfast_common::proto::method;
 use holdfast_common::proto::placement::{
-    AllocateIds, DiskPace, Error as Refusal, HeartbeatAnswer, IdBlock, Register, Registered, Step, StepError,
+    AllocateIds, Error as Refusal, HeartbeatAnswer, IdBlock, Register, Registered, Step, StepError,
 };
 
 use self::differ::{Differ, Message};
