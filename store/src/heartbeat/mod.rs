@@ -51,7 +51,10 @@ const AS_A_STRANGER: Duration = Duration::from_secs(1);
 /// Longest time that one message waits for the driver.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Time until what is found is told once more.
+/// Longest time that word of a slow disk does: the next heartbeat waits for it, and a driver of an earlier version never takes it.
+const BRIEF_PATIENCE: Duration = Duration::from_secs(1);
+
+/// Time until what is found, or that the disk is slow, is told once more.
 const REMIND: Duration = Duration::from_secs(10);
 
 /// What the driver may set the interval to.
@@ -237,7 +240,7 @@ impl Heart {
         };
         let heard = self
             .placement
-            .call::<_, ()>(method::PLACEMENT_DISK_PACE, &pace, now + FIRST_INTERVAL);
+            .call::<_, ()>(method::PLACEMENT_DISK_PACE, &pace, now + BRIEF_PATIENCE);
         if let Err(error) = heard.await {
             tracing::debug!(%error, "the placement driver did not hear whether the disk is slow");
         }

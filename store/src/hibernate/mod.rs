@@ -46,7 +46,7 @@ use crate::host::Host;
 use crate::metrics::Cause;
 
 /// For how long the disk may hold the log up before this store counts as lost. Disks that take some seconds now and then are not rare:
-/// what is led here is better off with that than with thousands of elections.
+/// what is led here is better off with that than with thousands of elections. What is written to [leaves sooner](crate::slow_disk).
 const MAX_HOLD_UP: Duration = Duration::from_secs(10);
 
 /// What all replicas of a store share of it.
