@@ -36,9 +36,9 @@ pub struct Replacement {
 pub(super) async fn run(engine: &Engine, replacement: Replacement) -> Result<(), Error> {
     let view = engine.view().await?;
     let engine = engine.clone();
-    let (reply, outcome) = oneshot::channel();
-    blocking::start(move || drop(reply.send(write(&engine, view, replacement))));
-    outcome.await.unwrap_or(Err(Error::Closed))
+    // The thread lets go of the engine before it answers: who closes that next frees the directory.
+    let written = blocking::run(move || write(&engine, view, replacement));
+    written.await.unwrap_or(Err(Error::Closed))
 }
 
 fn write(engine: &Engine, view: View, replacement: Replacement) -> Result<(), Error> {

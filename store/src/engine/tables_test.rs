@@ -138,3 +138,41 @@ async fn what_was_replaced_does_not_come_back_after_a_kill() {
     let view = open(&left).view().await.unwrap();
     assert_eq!(texts(view.range(b"\x01", b"z")), [("b".into(), "2".into())]);
 }
+
+/// A database that was opened again with nothing in it counts from 0, which is then a view's number like any other.
+#[tokio::test]
+async fn a_view_of_an_empty_database_costs_no_later_one_its_tables() {
+    let dir = TempDir::new().unwrap();
+    open(&dir).close().await;
+    let engine = open(&dir);
+    let empty = engine.view().await.unwrap();
+    assert_eq!(format!("{empty:?}"), "View(0)");
+    // Views are kept in the order of a hash: often enough for the empty one to lie between two others.
+    let mut model = Model::new();
+    let mut before = (empty.clone(), model.clone());
+    for key in (0..24).map(name) {
+        engine.write(batch(&[(&key, Some("1"))]));
+        model.insert(key, "1".into());
+        written_out(&engine).await;
+        let view = engine.view().await.unwrap();
+        engine.write(batch(&[("zz", Some("1"))]));
+        written_out(&engine).await;
+        holds(&before.0, &before.1);
+        before = (view, model.clone());
+    }
+    holds(&empty, &Model::new());
+}
+
+#[tokio::test]
+async fn who_has_replaced_rows_has_the_last_handle() {
+    let dir = TempDir::new().unwrap();
+    let engine = open(&dir);
+    for _ in 0..24 {
+        let replacement = Replacement {
+            intervals: vec![interval("a", "c")],
+            rows: rows(&[("b", "2")]),
+        };
+        engine.replace(replacement).await.unwrap();
+        assert_eq!(Arc::strong_count(&engine.0), 1);
+    }
+}
