@@ -22,6 +22,7 @@ mod conn;
 mod error;
 pub mod frame;
 mod hello;
+mod kept_port;
 mod leases;
 mod outbound;
 pub(crate) mod places;
@@ -35,5 +36,7 @@ pub use conn::KeepAlive;
 pub use error::{CloseReason, Error, ErrorCode};
 pub use frame::{MAX_BODY_BYTES, MAX_FRAME_BYTES, STREAM_WINDOW};
 pub use hello::{ClusterIdCell, HelloError, MAX_NAME_BYTES, PROTOCOL_MAX, PROTOCOL_MIN, PeerInfo, Role};
+#[doc(hidden)]
+pub use kept_port::KeptPort;
 pub use leases::Leases;
 pub use server::{Closed, ConnId, Reply, Request, Server, ServerConfig, Service, StreamReply, TrySendError};

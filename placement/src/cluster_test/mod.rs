@@ -13,14 +13,13 @@ mod ranges;
 mod restart;
 mod session;
 
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_common::clock;
-use holdfast_common::net::{Client, ClientConfig, ClusterIdCell, PeerInfo, Role};
+use holdfast_common::net::{Client, ClientConfig, ClusterIdCell, KeptPort, PeerInfo, Role};
 use holdfast_common::placement_client::PlacementClient;
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
@@ -39,6 +38,7 @@ struct Driver {
     configs: Vec<Config>,
     running: Vec<Option<Running>>,
     http: reqwest::Client,
+    _ports: Vec<KeptPort>,
     /// Removed last.
     _dir: TempDir,
 }
@@ -54,13 +54,13 @@ impl Driver {
     /// `count` members, the first of them to bootstrap; none runs.
     fn new(count: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let ports = free_ports(2 * count);
-        let rpc = |i: usize| format!("127.0.0.1:{}", ports[i]);
+        let ports: Vec<_> = (0..2 * count).map(|_| KeptPort::new().unwrap()).collect();
+        let rpc = |i: usize| ports[i].address();
         let members: Vec<String> = (0..count).map(|i| format!("p{}={}", i + 1, rpc(i))).collect();
         let config = |i: usize| Config {
             name: format!("p{}", i + 1),
             data_dir: dir.path().join(format!("p{}", i + 1)),
-            http: format!("127.0.0.1:{}", ports[count + i]),
+            http: ports[count + i].address(),
             rpc: rpc(i),
             members: members.clone(),
             bootstrap: i == 0,
@@ -76,6 +76,7 @@ impl Driver {
             configs,
             running: (0..count).map(|_| None).collect(),
             http,
+            _ports: ports,
             _dir: dir,
         }
     }
@@ -258,17 +259,6 @@ async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
         assert!(clock::now() < deadline, "waited in vain for {what}");
         clock::sleep(Duration::from_millis(20)).await;
     }
-}
-
-/// Ports that were free a moment ago.
-fn free_ports(count: usize) -> Vec<u16> {
-    let listeners: Vec<_> = (0..count)
-        .map(|_| TcpListener::bind("127.0.0.1:0").unwrap())
-        .collect();
-    listeners
-        .iter()
-        .map(|listener| listener.local_addr().unwrap().port())
-        .collect()
 }
 
 fn identity(dir: &Path) -> Value {

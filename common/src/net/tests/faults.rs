@@ -2,7 +2,8 @@ use super::*;
 
 #[tokio::test]
 async fn a_restarted_server_is_found_again() {
-    let server = Running::start().await;
+    let port = crate::net::KeptPort::new().expect("a port");
+    let server = Running::start_at(&port.address(), |_| {}).await;
     let peer = client().peer(&server.addr, Lane::Fast);
     peer.call(ECHO, number(1), soon()).await.expect("an answer");
     let addr = server.stop().await;

@@ -129,6 +129,8 @@ async fn nobody_with_a_bad_certificate_reaches_the_service() {
     let subscriber = tracing_subscriber::fmt()
         .with_ansi(false)
         .with_writer(move || writer.clone());
+    // While there is only one, tracing asks whichever thread first comes to a line whether anybody wants it, and remembers that for all.
+    let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     // For this thread, on which everything here runs.
     let _told = tracing::subscriber::set_default(subscriber.finish());
     let (authority, stranger) = (Authority::new(), Authority::new());
