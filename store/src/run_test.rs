@@ -1,6 +1,5 @@
 //! A whole store, from its configuration on, with a placement driver that a test plays.
 
-use std::net::TcpListener;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,10 +10,11 @@ use holdfast_common::clock;
 use holdfast_common::ids::{ClusterId, RangeId, ReplicaId, SessionId, StoreId};
 use holdfast_common::key::Key;
 use holdfast_common::net::{
-    Client, ClientConfig, ClusterIdCell, ErrorCode, Lane, PeerInfo, Reply, Request, Role, Server,
+    Client, ClientConfig, ClusterIdCell, ErrorCode, KeptPort, Lane, PeerInfo, Reply, Request, Role, Server,
     ServerConfig, Service, StreamReply,
 };
 use holdfast_common::placement_client::{self, PlacementClient};
+use holdfast_common::proto::disk::DiskPace;
 use holdfast_common::proto::kv::{self, Condition, Mutation, Target, WriteOutcome, WriteRequest};
 use holdfast_common::proto::placement::{
     Error as Refusal, Heartbeat, HeartbeatAnswer, IdBlock, MapEvent, MapVersion, Register, Registered, Step,
@@ -28,6 +28,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use crate::cluster_test::released;
 use crate::heartbeat::Heart;
 use crate::store::Store;
 use crate::{Config, Error, run};
@@ -47,6 +48,7 @@ struct Driver {
     has_forgotten: AtomicBool,
     introductions: Mutex<Vec<Register>>,
     heartbeats: Mutex<Vec<Heartbeat>>,
+    paces: Mutex<Vec<DiskPace>>,
     /// For the next answer.
     steps: Mutex<Vec<Step>>,
     watchers: Mutex<Vec<StreamReply>>,
@@ -96,6 +98,10 @@ impl Service for Driver {
                     move_bytes_per_second: 64 << 20,
                 };
                 reply.send(proto::encode(&self.refusal().map_or(Ok(answer), Err)));
+            }
+            method::PLACEMENT_DISK_PACE => {
+                self.paces.lock().push(proto::decode(&request.body).unwrap());
+                reply.send(proto::encode(&Ok::<_, Refusal>(())));
             }
             method::PLACEMENT_ALLOCATE_IDS => {
                 reply.send(proto::encode(&Ok::<_, Refusal>(IdBlock {
@@ -194,6 +200,7 @@ impl Running {
     async fn stop(self) {
         self.shutdown.cancel();
         self.ended.await.unwrap().unwrap();
+        released(&self.config.data_dir).await;
     }
 
     /// Status and body of a GET.
@@ -267,13 +274,9 @@ impl Running {
     }
 }
 
-/// An address that was free a moment ago.
+/// An address that nobody else is given while these tests run.
 fn free_address() -> String {
-    TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .to_string()
+    Box::leak(Box::new(KeptPort::new().unwrap())).address()
 }
 
 fn config(dir: &Path, placement: &str) -> Config {
@@ -487,16 +490,13 @@ async fn a_range_that_grew_far_too_large_is_split_without_the_driver() {
     store.stop().await;
 }
 
-/// It kept its place in ranges that it could write nothing for.
-#[tokio::test]
-async fn a_store_whose_log_hangs_says_nothing_until_that_goes_on() {
-    let dir = tempfile::tempdir().unwrap();
-    let served = Served::start().await;
+/// A store, and its heart, which beats when the test says so.
+async fn with_its_heart(dir: &Path, served: &Served) -> (Store, Heart) {
     let cluster = ClusterIdCell::known(CLUSTER);
     let identity = PeerInfo::new(Role::Store, 1, "store-1");
     let client = Client::new(ClientConfig::default(), cluster.clone(), identity);
     let placement = PlacementClient::new(vec![served.address.clone()], client.clone());
-    let config = config(dir.path(), &served.address);
+    let config = config(dir, &served.address);
     let introduction = Register {
         name: config.name.clone(),
         known: Some((CLUSTER, StoreId(1))),
@@ -505,9 +505,18 @@ async fn a_store_whose_log_hangs_says_nothing_until_that_goes_on() {
         http_address: config.http.clone(),
         labels: config.labels.clone(),
     };
-    let started = Store::start(&config, dir.path(), StoreId(1), cluster, (client, None)).await;
+    let started = Store::start(&config, dir, StoreId(1), cluster, (client, None)).await;
     let store = started.unwrap();
-    let mut heart = Heart::new(store.host.clone(), placement, introduction, Duration::ZERO);
+    let heart = Heart::new(store.host.clone(), placement, introduction, Duration::ZERO);
+    (store, heart)
+}
+
+/// It kept its place in ranges that it could write nothing for.
+#[tokio::test]
+async fn a_store_whose_log_hangs_says_nothing_until_that_goes_on() {
+    let dir = tempfile::tempdir().unwrap();
+    let served = Served::start().await;
+    let (store, mut heart) = with_its_heart(dir.path(), &served).await;
     let (log, heartbeats) = (store.log.progress(), || served.driver.heartbeats.lock().len());
     let since = clock::now() - Duration::from_secs(60);
     log.begin(since, since);
@@ -516,6 +525,32 @@ async fn a_store_whose_log_hangs_says_nothing_until_that_goes_on() {
     log.end();
     heart.exchange().await;
     assert_eq!(heartbeats(), 1);
+    drop(heart);
+    store.stop().await;
+    served.fall_silent().await;
+}
+
+#[tokio::test]
+async fn the_driver_hears_that_a_disk_is_slow_and_that_it_is_over() {
+    let dir = tempfile::tempdir().unwrap();
+    let served = Served::start().await;
+    let (store, mut heart) = with_its_heart(dir.path(), &served).await;
+    let (log, paces) = (store.log.progress(), &served.driver.paces);
+    heart.exchange().await;
+    assert_eq!(*paces.lock(), []);
+    for is_slow in [true, false] {
+        let told = async {
+            while paces.lock().last().map(|pace| (pace.store, pace.is_slow)) != Some((StoreId(1), is_slow)) {
+                // Batches go on, so the log does not hang; what is in them has waited for long.
+                let now = clock::now();
+                log.begin(now - if is_slow { PATIENCE } else { Duration::ZERO }, now);
+                clock::sleep(Duration::from_millis(10)).await;
+                heart.exchange().await;
+            }
+        };
+        clock::timeout(PATIENCE, told).await.unwrap();
+    }
+    log.end();
     drop(heart);
     store.stop().await;
     served.fall_silent().await;

@@ -75,7 +75,7 @@ async fn a_leadership_is_handed_over_though_nobody_waits_for_it_any_more() {
     let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
     let leader = cluster.store(1).host.replica(FIRST).unwrap();
     let to = replica(FIRST, 2);
-    leader.enlist(to).await;
+    leader.enlist(to, PATIENCE).await;
     eventually("the next leader has everything", || async {
         let last = leader.raft.metrics().borrow_watched().last_log_index;
         (leader.matched(to) >= last).then_some(())
@@ -92,7 +92,7 @@ async fn a_leadership_is_handed_over_though_nobody_waits_for_it_any_more() {
 
 #[tokio::test]
 async fn whoever_is_to_lead_next_has_what_there_is_before_it_is_asked() {
-    // As long a wait as it takes: it ends after a heartbeat's time.
+    // No heartbeat brings the spare anything meanwhile.
     let timers = Timers {
         heartbeat: 20_000,
         ..Timers::without_elections()
@@ -108,7 +108,7 @@ async fn whoever_is_to_lead_next_has_what_there_is_before_it_is_asked() {
         cluster.write("a", value).await;
     }
     let last = leader.raft.metrics().borrow_watched().last_log_index;
-    leader.enlist(spare).await;
+    leader.enlist(spare, PATIENCE).await;
     assert!(leader.matched(spare) >= last);
     cluster.stop_all().await;
 }

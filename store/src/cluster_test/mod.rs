@@ -20,6 +20,8 @@ mod verify;
 mod watching;
 mod writes;
 
+use std::fs::File;
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -100,6 +102,18 @@ impl Timers {
             ..Self::default()
         }
     }
+}
+
+/// Waits until nobody has a store's databases open. A store that was stopped leaves calls behind that have yet to be answered, and they have a
+/// hold on it: elsewhere its process ends.
+pub(crate) async fn released(dir: &Path) {
+    let is_held = |database: &str| {
+        File::open(dir.join(database).join("lock")).is_ok_and(|lock| lock.try_lock().is_err())
+    };
+    eventually("the directory is let go of", || async {
+        (!is_held("raft") && !is_held("data")).then_some(())
+    })
+    .await;
 }
 
 /// The replica of a range on a store, as these tests number them.
@@ -192,6 +206,7 @@ impl Cluster {
             memory_bytes: self.memory_bytes,
             ..config(member.id)
         };
+        released(member.dir.path()).await;
         let started = Store::start(
             &config,
             member.dir.path(),

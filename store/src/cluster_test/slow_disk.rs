@@ -97,3 +97,25 @@ async fn a_slow_disk_is_given_no_leadership() {
     cluster.step(1, step).await;
     cluster.stop_all().await;
 }
+
+/// From a transfer until the next leader has everything, nobody takes writes.
+#[tokio::test]
+async fn no_leadership_is_on_its_way_to_one_that_is_slow_to_get_the_little_that_it_lacks() {
+    let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
+    let leader = cluster.store(1).host.replica(FIRST).unwrap();
+    let to = replica(FIRST, 2);
+    eventually("it could lead", || async {
+        leader.successor(&[replica(FIRST, 3)])
+    })
+    .await;
+    let (term, hanging) = (leader.term(), cluster.hang(2));
+    cluster.write("a", "1").await;
+    let refused = cluster
+        .try_step(1, Step::TransferLeader { range: FIRST, to })
+        .await;
+    assert!(matches!(refused, Err(StepError::Busy(_))), "{refused:?}");
+    cluster.write("a", "2").await;
+    assert!(leader.leads() && leader.term() == term);
+    drop(hanging);
+    cluster.stop_all().await;
+}

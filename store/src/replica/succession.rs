@@ -88,8 +88,8 @@ impl Replica {
     }
 
     /// Spares nobody any more, and waits until `follower` has what there is now: from a transfer until the next leader has that, nobody
-    /// takes writes.
-    pub(crate) async fn enlist(&self, follower: ReplicaId) {
+    /// takes writes. False if it has not after `patience`.
+    pub(crate) async fn enlist(&self, follower: ReplicaId, patience: Duration) -> bool {
         self.spares.set(Vec::new());
         let mut metrics = self.metrics.clone();
         let last = metrics.borrow_watched().last_log_index;
@@ -100,8 +100,7 @@ impl Replica {
                 }
             }
         };
-        // If that takes long, the transfer will, too: there may be more reason for it than for the wait.
-        let _ = clock::timeout(self.site.dormitory.heartbeat, has_it).await;
+        clock::timeout(patience, has_it).await.is_ok()
     }
 
     /// The end of what a follower is known to have of this leader's log.

@@ -21,6 +21,9 @@ use crate::replica::{Peer, Replica};
 /// Most entries that the next leader may lack: it is sent them before it campaigns, while nobody takes writes.
 const MAX_LAG: u64 = 256;
 
+/// Heartbeat intervals in which it has to get what it lacks, while writes go on.
+const CATCHES_UP_WITHIN: u32 = 3;
+
 impl Replica {
     /// Hands the leadership to the voter `to`, and waits until it has left this replica.
     ///
@@ -43,6 +46,12 @@ impl Replica {
             return Err(StepError::Busy(format!(
                 "replica {to} is not live, not caught up, was just started, has no room or a slow disk"
             )));
+        }
+        // Few entries may be long in coming: their follower takes turns with all that lack much at its store.
+        // With a slow disk here, the core may wait for that and take note of no answer; and to stay is no better.
+        let patience = CATCHES_UP_WITHIN * self.site.dormitory.heartbeat;
+        if !self.site.slow_disks.is_here() && !self.enlist(to, patience).await {
+            return Err(StepError::Busy(format!("replica {to} is still catching up")));
         }
         self.transfer(to).await
     }
@@ -95,7 +104,8 @@ impl Replica {
     /// # Errors
     /// It has not, for long. It is still to leave.
     pub(crate) async fn transfer(self: &Arc<Self>, to: ReplicaId) -> Result<(), StepError> {
-        self.enlist(to).await;
+        // If that takes long, the transfer will, too: there may be more reason for it than for the wait.
+        self.enlist(to, self.site.dormitory.heartbeat).await;
         // It goes on when nobody waits any more.
         let seen_off = tokio::spawn(self.clone().see_off(to));
         match clock::timeout(2 * self.site.terms.lease, seen_off).await {

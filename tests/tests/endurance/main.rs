@@ -3,6 +3,7 @@
 //! Each test fails when a promise is broken, and prints what it measured. They take too long for every change. The crowd, the overload, the outage,
 //! the ingest and fairness last `HOLDFAST_SECONDS` if that is given.
 
+mod comeback;
 mod crowd;
 mod decommission;
 mod failover;

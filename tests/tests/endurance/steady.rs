@@ -27,15 +27,28 @@ pub(crate) fn start(
     stop: &Arc<AtomicBool>,
     done: &Arc<AtomicUsize>,
 ) -> Vec<JoinHandle<anyhow::Result<()>>> {
+    start_on(RANGES, 128, client, stop, done)
+}
+
+/// The same for so many ranges, and values of so many bytes.
+pub(crate) fn start_on(
+    ranges: usize,
+    value_bytes: usize,
+    client: &Client,
+    stop: &Arc<AtomicBool>,
+    done: &Arc<AtomicUsize>,
+) -> Vec<JoinHandle<anyhow::Result<()>>> {
     let tasks = (0..CLIENTS).map(|number| {
         let (client, stop, done) = (client.clone(), stop.clone(), done.clone());
         tokio::spawn(async move {
+            // Tables are compressed: what repeats would hardly be written.
+            let value: Vec<u8> = (0..value_bytes).map(|_| rand::random()).collect();
             let mut at = number;
             while !stop.load(Ordering::Relaxed) {
                 // A step that shares no factor with the number of keys goes through all of them.
                 at = (at + 7_919) % KEYS;
-                let key = format!("{:03}-{at:05}", at % RANGES);
-                let answer = client.put(&key, vec![b'x'; 128]).await?;
+                let key = format!("{:03}-{at:05}", at % ranges);
+                let answer = client.put(&key, value.clone()).await?;
                 ensure!(answer.status < 300, "{key}: {answer:?}");
                 done.fetch_add(1, Ordering::Relaxed);
             }

@@ -8,6 +8,7 @@ use std::sync::atomic::AtomicU64;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 
 use crate::clock;
 use crate::raft::journal::{self, Acknowledged, SEAL_KEY, Seal};
@@ -25,6 +26,7 @@ use super::keys::{self, GroupId, GroupRow};
 use super::leaders::Leaders;
 use super::metrics::Metrics;
 use super::queue::Queue;
+use super::reader::READERS;
 use super::records::{self, Malformed};
 use super::renewal::Renewal;
 use super::state::State;
@@ -86,6 +88,7 @@ pub(super) fn open(dir: &Path, options: Options) -> Result<Opened, OpenError> {
         footprint: Footprint::new(dir, metrics),
         tables: Mutex::new(tables),
         respites,
+        readers: Arc::new(Semaphore::new(READERS as usize)),
     };
     let stored = shared.load_all().map_err(|error| damaged(error.to_string()))?;
     *shared.groups.get_mut() = stored;

@@ -48,7 +48,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use crate::ids::{RangeId, ReplicaId};
 use crate::raft::lsm::{Respite, Respites};
@@ -150,6 +150,8 @@ struct Shared {
     footprint: Arc<Footprint>,
     tables: Mutex<[TableWatch; 2]>,
     respites: Respites,
+    /// One for each read that may be under way on a thread of its own.
+    readers: Arc<Semaphore>,
 }
 
 /// A group of which something is in memory.
@@ -376,6 +378,8 @@ impl LogEngine {
         if let Some(worker) = worker {
             worker.ended().await;
         }
+        // Reads go on when nobody waits for them any more, and hold their groups.
+        drop(self.shared.readers.acquire_many(reader::READERS).await);
     }
 }
 

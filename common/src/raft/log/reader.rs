@@ -3,6 +3,7 @@
 use std::io;
 use std::ops::Range;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::vec;
 
@@ -10,12 +11,19 @@ use futures::Stream;
 use openraft::errors::LeaderChanged;
 use openraft::storage::LeaderBoundedStreamError;
 
+use crate::blocking;
 use crate::raft::types::{Entry, LeaderId, TypeConfig, Vote};
 
 use super::error::Error;
 use super::group::{Group, GroupLog, MAX_READ_BYTES};
 use super::records;
 use super::state::State;
+
+/// Reads that are under way on threads of their own, at most.
+pub(super) const READERS: u32 = 4;
+
+/// Entries that are not in the cache, from which on that is worth a thread. Fewer were mostly written a moment ago, and are in a memtable.
+const MANY: u64 = 8;
 
 /// A read under way. The lock on the state is let go while the database is read, so each step starts from what the state
 /// says now: a truncation starts the read over, a purge lets it begin later.
@@ -32,6 +40,28 @@ struct Read {
 type FromDisk = (u64, u64);
 
 impl Group {
+    /// As [`read`](Self::read), for an append. A follower that is far behind needs what may lie on the disk: others go on meanwhile.
+    pub(super) async fn read_for_follower(self: &Arc<Self>, range: Range<u64>) -> Result<Vec<Entry>, Error> {
+        let is_near = range.end.saturating_sub(range.start) < MANY
+            || (self.state.lock().cache.first()).is_some_and(|cached| cached < range.start + MANY);
+        if is_near {
+            return self.read(range, MAX_READ_BYTES);
+        }
+        // Boxed: each stream to a follower has this future's size, whether it reads or not.
+        Box::pin(Arc::clone(self).read_apart(range)).await
+    }
+
+    async fn read_apart(self: Arc<Self>, range: Range<u64>) -> Result<Vec<Entry>, Error> {
+        let reader = Arc::clone(&self.shared.readers).acquire_owned().await;
+        let read = blocking::run(move || {
+            let read = self.read(range, MAX_READ_BYTES);
+            drop(self);
+            drop(reader);
+            read
+        });
+        read.await.unwrap_or(Err(Error::Closed))
+    }
+
     /// The entries of a range that the log has, consecutive, up to `budget` bytes but at least one.
     pub(super) fn read(&self, range: Range<u64>, budget: usize) -> Result<Vec<Entry>, Error> {
         let mut read = Read {
@@ -249,8 +279,6 @@ impl Stream for EntryStream<LeaderId> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
     use crate::ids::{RangeId, ReplicaId};
     use crate::raft::log::cache::Budget;

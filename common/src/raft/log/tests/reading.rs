@@ -1,10 +1,11 @@
 //! Reading entries back: from memory, from the disk, and while the log changes.
 
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use openraft::RaftLogReader;
 use openraft::storage::{LeaderBoundedStreamError, RaftLogStorage};
 
 use super::*;
+use crate::raft::log::reader::READERS;
 use crate::raft::types::Vote;
 
 #[tokio::test]
@@ -66,6 +67,30 @@ async fn a_limited_read_keeps_to_its_bytes_and_returns_something() {
     }
     let streamed: Vec<_> = log.entries_stream(0..11).await.collect().await;
     assert_eq!(streamed.len(), 11);
+}
+
+#[tokio::test]
+async fn many_entries_that_are_not_cached_are_read_apart_and_closing_waits_for_that() {
+    let dir = directory();
+    let engine = open(dir.path());
+    let mut log = group(&engine, 1);
+    append_range(&mut log, 1, 0..=99).await;
+    let readers = engine.shared.readers.clone();
+    let all = readers.acquire_many(READERS).await;
+    assert!(log.limited_get_log_entries(0, 100).now_or_never().is_some());
+    log.group.state.lock().cache.truncate_from(0);
+    assert!(log.limited_get_log_entries(0, 1).now_or_never().is_some());
+    assert!(log.limited_get_log_entries(0, 100).now_or_never().is_none());
+    drop(all);
+    assert_eq!(
+        log.limited_get_log_entries(0, 100).await.expect("read").len(),
+        100
+    );
+
+    drop(log.limited_get_log_entries(0, 100).now_or_never());
+    drop(log);
+    engine.close().await;
+    open(dir.path()).close().await;
 }
 
 #[tokio::test]

@@ -4,6 +4,7 @@
 //! openraft has for a peer: replication, heartbeats, votes, a snapshot.
 
 mod answer;
+mod catch_up;
 mod direct;
 mod failure;
 mod heartbeats;
@@ -51,6 +52,7 @@ struct Shared {
     timings: RaftTimings,
     sent: Sent,
     heartbeats: heartbeats::Links,
+    windows: catch_up::Windows,
 }
 
 impl Outbound {
@@ -69,6 +71,7 @@ impl Outbound {
             timings,
             sent,
             heartbeats,
+            windows: catch_up::Windows::default(),
         }))
     }
 

@@ -20,6 +20,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 
 use super::answer::{Answer, Awaited};
+use super::catch_up::{CatchUp, Footing, Window};
 use super::failure::Failure;
 use super::heartbeats::BeatLine;
 use super::horizon::Horizon;
@@ -55,6 +56,7 @@ pub struct PeerReplica {
     spares: Spares,
     /// Which entries are sent to nobody any more.
     horizon: Horizon,
+    footing: Footing,
 }
 
 /// An append under way.
@@ -88,6 +90,7 @@ impl PeerReplica {
             may_wait,
             spares,
             horizon,
+            footing: Footing::default(),
         }
     }
 
@@ -230,6 +233,14 @@ impl Line for PeerReplica {
         let timeout = self.shared.timings.append_timeout;
         failure.into_rpc(RPCTypes::AppendEntries, self.route, timeout)
     }
+
+    fn footing(&mut self) -> &mut Footing {
+        &mut self.footing
+    }
+
+    fn window(&self) -> Window {
+        self.shared.windows.to(self.store)
+    }
 }
 
 impl RaftNetworkV2<TypeConfig> for PeerReplica {
@@ -263,12 +274,13 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         let acknowledge = option.acknowledge().cloned();
+        let catch_up = CatchUp::new(self.footing, option.clone());
         let news = News::new(self.may_wait, self.shared.timings.heartbeat, option);
         let gather = self.shared.timings.spare_gather;
         let first = Duration::from_micros(clock::random_below(gather.as_micros() as u64));
         let pace = Pace::new(self.spares.clone(), self.route.to, gather).at_first(first);
         let horizon = self.horizon.clone();
-        let pipeline = Pipeline::new(self, input, news, pace, horizon).acknowledging(acknowledge);
+        let pipeline = Pipeline::new(self, input, news, pace, catch_up, horizon).acknowledging(acknowledge);
         let pipeline: BoxStream<'s, _> = Box::pin(pipeline);
         Box::pin(async move { Ok(pipeline) })
     }

@@ -16,6 +16,7 @@ use openraft::error::RPCError;
 use openraft::network::Acknowledge;
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 
+use super::catch_up::{CatchUp, Footing, Place, Portion, Window};
 use super::failure::Failure;
 use super::horizon::Horizon;
 use super::news::{BRIEF, News};
@@ -43,6 +44,7 @@ pub(super) struct Pipeline<'s, L: Line, S> {
     input_ended: bool,
     news: News,
     pace: Pace,
+    catch_up: CatchUp,
     horizon: Horizon,
     /// While it is there, entries gather until it rings, or until something ends the rest.
     rest: Option<Pin<Box<clock::Sleep>>>,
@@ -78,6 +80,12 @@ pub(super) trait Line {
 
     /// Notes a failed append and puts it into openraft's words.
     fn failed(&self, failure: Failure) -> RPCError<TypeConfig>;
+
+    /// How the follower stands, for this stream and the next.
+    fn footing(&mut self) -> &mut Footing;
+
+    /// The window to the follower's store.
+    fn window(&self) -> Window;
 }
 
 /// What a follower's answer is to the stream.
@@ -100,6 +108,7 @@ struct Flight<C> {
     last: Option<LogId>,
     /// Whether the follower lacks some of what was committed without it, even with this.
     lags: bool,
+    _place: Option<Place>,
 }
 
 impl<'s, L, S> Pipeline<'s, L, S>
@@ -107,7 +116,14 @@ where
     L: Line,
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
-    pub(super) fn new(line: &'s mut L, input: S, news: News, pace: Pace, horizon: Horizon) -> Self {
+    pub(super) fn new(
+        line: &'s mut L,
+        input: S,
+        news: News,
+        pace: Pace,
+        catch_up: CatchUp,
+        horizon: Horizon,
+    ) -> Self {
         let in_flight = VecDeque::new();
         Self {
             line,
@@ -115,6 +131,7 @@ where
             input_ended: false,
             news,
             pace,
+            catch_up,
             horizon,
             rest: None,
             doubt: Box::pin(clock::sleep(LATE)),
@@ -147,17 +164,32 @@ where
 
     /// Sends what the input has, as far as the bounds allow.
     fn take_input(&mut self, context: &mut Context<'_>) {
-        while !self.input_ended && !self.rests(context) && self.has_room() {
+        while !self.input_ended && !self.rests(context) && self.has_room() && self.has_turn(context) {
             match self.input.poll_next_unpin(context) {
                 Poll::Ready(Some(rpc)) if rpc.entries.is_empty() => self.hold_back(rpc),
                 Poll::Ready(Some(rpc)) => {
                     self.held = None;
                     self.send(rpc);
                 }
-                Poll::Ready(None) => self.input_ended = true,
-                Poll::Pending => break,
+                Poll::Ready(None) => {
+                    self.input_ended = true;
+                    self.catch_up.ended();
+                }
+                Poll::Pending => return self.catch_up.found_none(self.line.footing()),
             }
         }
+    }
+
+    /// Whether the follower's footing allows another append.
+    fn has_turn(&mut self, context: &mut Context<'_>) -> bool {
+        let footing = *self.line.footing();
+        self.catch_up.may_take(footing, || self.line.window(), context)
+    }
+
+    /// Whether the stream waits for its turn to send what the log is not kept for any longer.
+    fn waits_in_vain(&mut self) -> bool {
+        self.catch_up.waits()
+            && matches!(*self.line.footing(), Footing::Behind(has) if self.horizon.is_past(has))
     }
 
     /// Whether the bounds allow another append.
@@ -214,7 +246,12 @@ where
     fn leave_behind(&mut self) -> RPCError<TypeConfig> {
         self.over = true;
         self.pace.fails(clock::now());
-        self.line.failed(Failure::LeftBehind)
+        self.failed(Failure::LeftBehind)
+    }
+
+    fn failed(&mut self, failure: Failure) -> RPCError<TypeConfig> {
+        *self.line.footing() = Footing::Doubtful;
+        self.line.failed(failure)
     }
 
     /// A later one replaces it, and does not wait longer for that.
@@ -265,10 +302,18 @@ where
         if self.news.is_awaited() {
             self.pace.hurry(sent);
         }
+        // Others wait for the answer to a probe, or for a place that it frees.
+        let is_even = !lags && *self.line.footing() == Footing::Even;
         let acknowledge = self.acknowledge.as_ref();
-        let acknowledge = acknowledge.filter(|_| load.is_some() && !lags && self.pace.is_settled());
+        let acknowledge = acknowledge.filter(|_| load.is_some() && is_even && self.pace.is_settled());
         let is_told = acknowledge.is_some();
         let (call, bytes) = self.line.append(rpc, acknowledge.cloned());
+        let portion = Portion {
+            entries: load.map_or(0, |load| load.entries),
+            bytes,
+            last: last.or(prev),
+            lacking: load.map_or(0, |load| load.commit.saturating_sub(load.last)),
+        };
         if let Some(wait) = load.and_then(|load| self.pace.sent(load, bytes, sent)) {
             self.rest = Some(Box::pin(clock::sleep_until(sent + wait)));
         }
@@ -281,6 +326,7 @@ where
             prev,
             last: last.or(prev),
             lags,
+            _place: self.catch_up.sent(self.line.footing(), portion),
         });
     }
 }
@@ -331,8 +377,13 @@ where
                 }
                 Err(failure) => Err(failure),
             };
-            let item = item.map_err(|failure| this.line.failed(failure));
+            let item = item.map_err(|failure| this.failed(failure));
             this.over = !matches!(&item, Ok(Ok(matching)) if *matching == last);
+            if !this.over {
+                this.catch_up.taken(this.line.footing());
+            } else if item.is_ok() {
+                this.line.footing().contradicted(prev, bytes);
+            }
             // One that has yet to catch up commits nothing, whatever it takes.
             if this.over || lags {
                 this.pace.fails(clock::now());
@@ -343,6 +394,8 @@ where
         }
         if this.input_ended {
             Poll::Ready(None)
+        } else if this.waits_in_vain() {
+            Poll::Ready(Some(Err(this.leave_behind())))
         } else {
             Poll::Pending
         }

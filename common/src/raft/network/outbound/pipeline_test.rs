@@ -9,11 +9,15 @@ use openraft::network::RPCOption;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use super::super::catch_up::Windows;
 use super::super::spares::Spares;
 use super::*;
-use crate::ids::ReplicaId;
+use crate::ids::{ReplicaId, StoreId};
 use crate::raft::network::COMMIT_TOLD_WITHIN;
 use crate::raft::types::{Command, CommittedLeaderId, Entry, Payload, Vote};
+
+#[path = "catch_up_test.rs"]
+mod catching_up;
 
 /// How long word of an ordinary commit may wait here.
 const PATIENT: Duration = Duration::from_millis(200);
@@ -21,8 +25,22 @@ const PATIENT: Duration = Duration::from_millis(200);
 type Answer = Result<Appended, Failure>;
 
 /// A line whose answers the test gives.
-#[derive(Clone, Default)]
-struct Script(Arc<Mutex<Vec<Sent>>>);
+#[derive(Clone)]
+struct Script {
+    appends: Arc<Mutex<Vec<Sent>>>,
+    footing: Footing,
+    window: Window,
+}
+
+impl Default for Script {
+    fn default() -> Self {
+        Self {
+            appends: Arc::default(),
+            footing: Footing::Even,
+            window: Windows::default().to(StoreId(2)),
+        }
+    }
+}
 
 struct Sent {
     rpc: AppendEntriesRequest<TypeConfig>,
@@ -56,7 +74,7 @@ impl Line for Script {
     ) -> (Scripted, usize) {
         let (answer, answered) = oneshot::channel();
         let hears = Arc::new(AtomicBool::new(false));
-        self.0.lock().push(Sent {
+        self.appends.lock().push(Sent {
             rpc,
             answer: Some(answer),
             acknowledge,
@@ -73,13 +91,21 @@ impl Line for Script {
     fn failed(&self, failure: Failure) -> RPCError<TypeConfig> {
         Unreachable::new(&failure).into()
     }
+
+    fn footing(&mut self) -> &mut Footing {
+        &mut self.footing
+    }
+
+    fn window(&self) -> Window {
+        self.window.clone()
+    }
 }
 
 impl Script {
     /// What was sent: last index, and index of the commit.
     fn sent(&self) -> Vec<(u64, u64)> {
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
-        let sent = self.0.lock();
+        let sent = self.appends.lock();
         let told = sent.iter().map(|sent| {
             let last = sent
                 .rpc
@@ -94,14 +120,14 @@ impl Script {
 
     /// Which of those that were sent wake the stream for a success.
     fn heard(&self) -> Vec<bool> {
-        let sent = self.0.lock();
+        let sent = self.appends.lock();
         sent.iter()
             .map(|sent| sent.hears.load(Ordering::Relaxed))
             .collect()
     }
 
     fn answer(&self, n: usize, answer: Answer) {
-        let mut sent = self.0.lock();
+        let mut sent = self.appends.lock();
         let Sent {
             rpc,
             answer: sender,
@@ -146,20 +172,28 @@ fn marked(mut rpc: AppendEntriesRequest<TypeConfig>, index: u64) -> AppendEntrie
 
 struct Bench {
     script: Script,
+    /// What the input was told of catching up.
+    option: RPCOption,
     input: mpsc::UnboundedSender<AppendEntriesRequest<TypeConfig>>,
     pipeline: Pipeline<'static, Script, mpsc::UnboundedReceiver<AppendEntriesRequest<TypeConfig>>>,
 }
 
 fn bench() -> Bench {
-    let script = Script::default();
+    bench_on(Script::default())
+}
+
+fn bench_on(script: Script) -> Bench {
     let (input, requests) = mpsc::unbounded();
     // The pipeline borrows its line for as long as openraft's stream lives; here that is for ever.
     let line = Box::leak(Box::new(script.clone()));
     let news = News::new(|command| command.0.is_empty(), PATIENT, RPCOption::new(PATIENT));
     let pace = Pace::new(Spares::default(), ReplicaId(2), Duration::ZERO);
-    let pipeline = Pipeline::new(line, requests, news, pace, Horizon::default());
+    let option = RPCOption::for_stream(PATIENT);
+    let catch_up = CatchUp::new(script.footing, option.clone());
+    let pipeline = Pipeline::new(line, requests, news, pace, catch_up, Horizon::default());
     Bench {
         script,
+        option,
         input,
         pipeline,
     }
@@ -208,7 +242,7 @@ async fn settled() -> Bench {
     bench.script.answer(0, Ok(Appended::Success));
     bench.script.answer(1, Ok(Appended::Success));
     assert_eq!((bench.acknowledged(), bench.acknowledged()), (Some(1), Some(1)));
-    bench.script.0.lock().clear();
+    bench.script.appends.lock().clear();
     bench
 }
 
@@ -270,7 +304,8 @@ async fn a_commit_that_may_wait_is_asked_for_in_time() {
     };
     let news = News::new(|command| command.0.is_empty(), PATIENT, option.clone());
     let pace = Pace::new(Spares::default(), ReplicaId(2), Duration::ZERO);
-    let mut pipeline = Pipeline::new(&mut script, input, news, pace, Horizon::default());
+    let catch_up = CatchUp::new(Footing::Even, option.clone());
+    let mut pipeline = Pipeline::new(&mut script, input, news, pace, catch_up, Horizon::default());
 
     let begun = clock::now();
     entries.unbounded_send(append(0, 1, 0)).expect("open");
@@ -279,7 +314,7 @@ async fn a_commit_that_may_wait_is_asked_for_in_time() {
     commits.unbounded_send(append(1, 1, 1)).expect("open");
     assert!(clock::timeout(3 * PATIENT, pipeline.next()).await.is_err());
     assert_eq!(sent.sent(), [(1, 0), (1, 1)]);
-    assert!(sent.0.lock()[1].at < begun + PATIENT + BRIEF);
+    assert!(sent.appends.lock()[1].at < begun + PATIENT + BRIEF);
 
     // One that comes later than that is told at once.
     entries.unbounded_send(append(1, 2, 1)).expect("open");
@@ -288,7 +323,7 @@ async fn a_commit_that_may_wait_is_asked_for_in_time() {
     commits.unbounded_send(append(2, 2, 2)).expect("open");
     assert!(clock::timeout(PATIENT, pipeline.next()).await.is_err());
     assert_eq!(sent.sent()[2..], [(2, 1), (2, 2)]);
-    assert!(sent.0.lock()[3].at < committed + BRIEF);
+    assert!(sent.appends.lock()[3].at < committed + BRIEF);
 
     // And of one that matters this stream is told as soon as there is one.
     entries.unbounded_send(marked(append(2, 3, 2), 3)).expect("open");

@@ -23,7 +23,7 @@ use crate::ids::{ClusterId, RangeId, ReplicaId, StoreId};
 use crate::net::{
     Client, ClientConfig, ClusterIdCell, PeerInfo, Reply, Request, Role, Server, ServerConfig, Service,
 };
-use crate::proto::raft::{Heartbeats, SnapshotHeader, SnapshotMessage};
+use crate::proto::raft::{Append, Heartbeats, SnapshotHeader, SnapshotMessage};
 use crate::proto::{self, method};
 use crate::raft::network::{
     Groups, Horizon, Inbound, Leader, Outbound, Patience, PeerReplica, RaftTimings, Resolve, SnapshotLimits,
@@ -122,6 +122,8 @@ pub(super) struct Gate {
     messages: DashMap<u16, u64>,
     pub(super) beats: AtomicU64,
     pub(super) offers: AtomicU64,
+    /// Entries in each append that had any.
+    pub(super) entries: Mutex<Vec<usize>>,
     pub(super) chunk_offsets: Mutex<Vec<u64>>,
     /// Runs when the third chunk of a snapshot has come in and is not answered yet.
     pub(super) at_third_chunk: Mutex<Option<Box<dyn FnOnce() + Send>>>,
@@ -137,6 +139,10 @@ impl Gate {
     fn note(&self, request: &Request) {
         *self.messages.entry(request.method).or_default() += 1;
         match request.method {
+            method::RAFT_APPEND => {
+                let entries = Append::decode(request.body.clone()).map_or(0, |append| append.entries.len());
+                self.entries.lock().extend((entries > 0).then_some(entries));
+            }
             method::RAFT_HEARTBEATS => {
                 let beats =
                     proto::decode::<Heartbeats>(&request.body).map_or(0, |message| message.beats.len());
@@ -208,6 +214,7 @@ impl Process {
             messages: DashMap::new(),
             beats: AtomicU64::new(0),
             offers: AtomicU64::new(0),
+            entries: Mutex::default(),
             chunk_offsets: Mutex::default(),
             at_third_chunk: Mutex::default(),
             late: Mutex::default(),
