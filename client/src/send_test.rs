@@ -2,13 +2,8 @@ use super::*;
 use crate::fake_router::{FakeRouter, cut, reply};
 use crate::{Condition, Operation, Options, Txn, Written};
 
-/// An address at which nobody listens.
-async fn deserted() -> String {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
-        .await
-        .expect("a port");
-    format!("http://{}", listener.local_addr().expect("bound"))
-}
+/// Nobody listens there, and no other test is given that port.
+const DESERTED: &str = "http://127.0.0.1:1";
 
 fn lost() -> String {
     String::new()
@@ -212,7 +207,7 @@ async fn another_router_is_asked_where_one_is_gone() {
         unreachable_timeout: Duration::ZERO,
         ..Options::default()
     };
-    let routers = [deserted().await, mute.address.clone(), alive.address.clone()];
+    let routers = [DESERTED.to_owned(), mute.address.clone(), alive.address.clone()];
     // Which is asked first is left to chance.
     for _ in 0..6 {
         let client = Client::with_routers(&routers, options.clone()).expect("addresses");

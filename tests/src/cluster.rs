@@ -248,6 +248,18 @@ impl Cluster {
         format!("127.0.0.1:{}", self.base_port + 50)
     }
 
+    /// Waits until a member's metrics have this line. A process gives all who ask within a moment the same text, so a single look
+    /// may be at one from before.
+    pub async fn await_metric(&self, name: &str, line: &str) -> anyhow::Result<()> {
+        let url = format!("{}/metrics", self.member(name)?.http);
+        let is_told = async || {
+            let text = reqwest::get(&url).await?.text().await?;
+            Ok(text.lines().any(|told| told == line))
+        };
+        let what = format!("{name} tells {line}");
+        self.admin().until(&what, Duration::from_secs(30), is_told).await
+    }
+
     /// Fails when any member has panicked or logged an error.
     pub fn assert_no_errors(&self) -> anyhow::Result<()> {
         let complaints = self.complaints();

@@ -8,6 +8,9 @@ use std::{sync::atomic::Ordering, time::Duration};
 use holdfast_bench::{Error, Kind, Report, Target, Workload, load, run};
 use server::{Server, Trouble};
 
+/// Nobody listens there, and no other test is given that port.
+const DESERTED: &str = "127.0.0.1:1";
+
 fn workload(kind: &str) -> Workload {
     let mut workload = Workload::new(kind.parse::<Kind>().expect("a known workload"));
     workload.clients = 4;
@@ -162,10 +165,7 @@ fn several_threads_share_the_clients() {
 
 #[test]
 fn an_absent_target_is_an_error() {
-    let vacated = std::net::TcpListener::bind("127.0.0.1:0")
-        .and_then(|listener| listener.local_addr())
-        .expect("a port");
-    let target = Target::holdfast([vacated.to_string()]).expect("an address");
+    let target = Target::holdfast([DESERTED]).expect("an address");
     assert!(matches!(
         run(&workload("get"), &target),
         Err(Error::Connect { .. })

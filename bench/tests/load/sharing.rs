@@ -94,10 +94,7 @@ fn refusals_are_counted_and_an_absent_target_is_an_error() {
     assert_eq!(report.errors.len(), 1, "{report}");
     drop(server);
 
-    let vacated = std::net::TcpListener::bind("127.0.0.1:0")
-        .and_then(|listener| listener.local_addr())
-        .expect("a port");
-    let absent = Target::holdfast([vacated.to_string()]).expect("an address");
+    let absent = Target::holdfast([DESERTED]).expect("an address");
     assert!(matches!(
         run(&workload("get"), &absent.with_clients_per_connection(4)),
         Err(Error::Connect { .. })

@@ -103,12 +103,10 @@ async fn a_tampered_replica_is_found_told_and_gone_when_it_is_moved_away() -> an
         })
         .await?;
     for store in &stores {
-        let url = format!("{}/metrics", cluster.store(*store)?.http);
-        let metrics = reqwest::get(url).await?.text().await?;
-        let told = metrics
-            .lines()
-            .any(|line| line.starts_with("holdfast_store_divergent_ranges 1"));
-        ensure!(told, "store {store} has no word of it in its metrics");
+        let name = cluster.store(*store)?.name;
+        cluster
+            .await_metric(&name, "holdfast_store_divergent_ranges 1")
+            .await?;
     }
 
     // What the runbook says to do.

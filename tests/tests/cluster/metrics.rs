@@ -31,28 +31,20 @@ async fn every_process_exposes_what_is_documented_and_nothing_else() -> anyhow::
             .status()
             == 405
     );
-    check(&cluster).await?;
-    // What a process told a moment ago it tells again.
-    let counted = async || {
-        let text = scrape(&cluster, "router").await?.join("\n");
-        Ok(text.contains("holdfast_router_requests_total{op=\"put\",code=\"201\"} 50"))
-    };
-    admin
-        .until(
-            "the router has counted 50 writes",
-            Duration::from_secs(30),
-            counted,
-        )
-        .await?;
+    let counted = "holdfast_router_requests_total{op=\"put\",code=\"201\"} 50";
+    cluster.await_metric("router-1", counted).await?;
     for stage in ["propose_wait", "log_append", "log_commit", "apply_wait", "apply"] {
-        let counted = format!("holdfast_raft_{stage}_seconds_count");
-        let stores = scrape(&cluster, "store").await?;
-        let seen = stores.iter().flat_map(|text| text.lines()).any(|line| {
-            line.strip_prefix(&counted)
-                .is_some_and(|count| count.trim() != "0")
-        });
-        ensure!(seen, "no write was seen at the stage {stage}");
+        let count = format!("holdfast_raft_{stage}_seconds_count");
+        let is_counted = |line: &str| line.strip_prefix(&count).is_some_and(|count| count.trim() != "0");
+        // What a process told a moment ago it tells again.
+        let seen = async || {
+            let stores = scrape(&cluster, "store").await?;
+            Ok(stores.iter().flat_map(|text| text.lines()).any(is_counted))
+        };
+        let what = format!("a write was seen at the stage {stage}");
+        admin.until(&what, Duration::from_secs(30), seen).await?;
     }
+    check(&cluster).await?;
     cluster.assert_no_errors()
 }
 

@@ -55,13 +55,9 @@ async fn a_cluster_that_refuses_writes_is_critical_and_says_where() -> anyhow::R
         text(&full.stdout).contains("refused for want of room by store 1 (store-1)"),
         "{full:?}"
     );
-    let metrics = reqwest::get(format!("{}/metrics", store.http)).await?;
-    let metrics = metrics.text().await?;
-    ensure!(
-        metrics.contains("holdfast_store_capacity_bytes{kind=\"available\"} 0\n"),
-        "alerts go by this: {metrics}"
-    );
-    Ok(())
+    // Alerts go by this.
+    let no_room = "holdfast_store_capacity_bytes{kind=\"available\"} 0";
+    cluster.await_metric("store-1", no_room).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

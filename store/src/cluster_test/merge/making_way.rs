@@ -11,6 +11,7 @@ use super::super::split::RIGHT;
 use super::super::{Cluster, FIRST, eventually, replica};
 use super::halves;
 use crate::keys;
+use crate::row::RangeRow;
 use crate::snapshot;
 use crate::store::Store;
 
@@ -75,11 +76,17 @@ async fn merged_behind_its_leaders_back() -> (Cluster, usize, usize) {
     }
     eventually("one range on the others", || async {
         let mut others = cluster.all_but(to);
-        let merged = others.all(|(_, store)| store.host.replica(RIGHT).is_none());
-        merged.then_some(())
+        others.all(|(_, store)| has_taken_over(store)).then_some(())
     })
     .await;
     (cluster, left, to)
+}
+
+/// The right range's replica ends before the entry that takes it over is applied, and the engine has what comes of that later still.
+fn has_taken_over(store: &Store) -> bool {
+    let row = store.host.site.engine.get(&keys::range_row(FIRST)).unwrap();
+    let row = RangeRow::decode(row.unwrap()).unwrap();
+    row.span == Span::everything() && store.host.replica(RIGHT).is_none()
 }
 
 #[tokio::test]
