@@ -8,20 +8,17 @@
 //!
 //! Followers that keep up are not touched by either ([ADR 19](../../../../../docs/adr/0019-followers-that-lack-much-take-turns.md)).
 
-use std::collections::HashMap;
 use std::pin::Pin;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::network::RPCOption;
-use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::clock;
-use crate::ids::StoreId;
 use crate::raft::types::LogId;
 
 /// What may be under way to one store's followers that lack much, in bytes. With four times as much they caught up no sooner, and clients had a
@@ -45,22 +42,6 @@ pub(super) type Window = Arc<Semaphore>;
 
 /// An append's share of a [`Window`], until it is answered.
 pub(super) type Place = OwnedSemaphorePermit;
-
-/// The windows of a process, one for each store that somebody has or wants a place at.
-#[derive(Default)]
-pub(super) struct Windows(Mutex<HashMap<StoreId, Weak<Semaphore>>>);
-
-impl Windows {
-    pub(super) fn to(&self, store: StoreId) -> Window {
-        let mut windows = self.0.lock();
-        windows.get(&store).and_then(Weak::upgrade).unwrap_or_else(|| {
-            windows.retain(|_, window| window.strong_count() > 0);
-            let window = Arc::new(Semaphore::new(WINDOW));
-            windows.insert(store, Arc::downgrade(&window));
-            window
-        })
-    }
-}
 
 /// How a follower stands, as far as the streams to it have seen. It outlasts each of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

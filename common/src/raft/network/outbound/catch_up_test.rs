@@ -1,6 +1,6 @@
 //! Streams to followers that have failed, or lack much.
 
-use super::super::super::catch_up::{PLACE, WINDOW};
+use super::super::super::catch_up::PLACE;
 use super::*;
 
 /// Entries of an append that takes a whole place.

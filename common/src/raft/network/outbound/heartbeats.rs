@@ -8,9 +8,8 @@
 //!
 //! The task that gathers lives while there is something to send.
 
-use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use ::metrics::Histogram;
@@ -19,6 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::Shared;
+use super::by_store::ByStore;
 use super::failure::Failure;
 use crate::ids::StoreId;
 use crate::net::Lane;
@@ -36,8 +36,7 @@ const MAX_WAITING: usize = 16 * MAX_BEATS;
 type Answer = Result<Appended, Failure>;
 
 /// The links of a process, one for each peer that any of its groups leads a replica on.
-#[derive(Default)]
-pub(super) struct Links(Mutex<HashMap<StoreId, Weak<Link>>>);
+pub(super) type Links = ByStore<Link>;
 
 /// A group's way to a peer, by the link that all share.
 pub(super) struct BeatLine {
@@ -46,7 +45,7 @@ pub(super) struct BeatLine {
 }
 
 /// The heartbeats for one peer.
-struct Link {
+pub(super) struct Link {
     store: StoreId,
     /// Lines that use it.
     lines: AtomicU32,
@@ -69,13 +68,7 @@ struct Waiting {
 impl BeatLine {
     /// A line to `store`.
     pub(super) fn to(shared: &Arc<Shared>, store: StoreId) -> Self {
-        let mut links = shared.heartbeats.0.lock();
-        let link = links.get(&store).and_then(Weak::upgrade).unwrap_or_else(|| {
-            links.retain(|_, link| link.strong_count() > 0);
-            let link = Arc::new(Link::new(store));
-            links.insert(store, Arc::downgrade(&link));
-            link
-        });
+        let link = shared.heartbeats.share(store, || Link::new(store));
         link.lines.fetch_add(1, Ordering::Relaxed);
         Self {
             link,

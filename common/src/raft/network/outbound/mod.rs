@@ -4,6 +4,7 @@
 //! openraft has for a peer: replication, heartbeats, votes, a snapshot.
 
 mod answer;
+mod by_store;
 mod catch_up;
 mod direct;
 mod failure;
@@ -20,7 +21,9 @@ mod spares;
 use std::sync::Arc;
 
 use openraft::network::{DirectAppend, RaftNetworkFactory};
+use tokio::sync::Semaphore;
 
+use self::by_store::ByStore;
 use self::direct::DirectLine;
 pub use self::horizon::Horizon;
 pub use self::hush::Hush;
@@ -52,7 +55,8 @@ struct Shared {
     timings: RaftTimings,
     sent: Sent,
     heartbeats: heartbeats::Links,
-    windows: catch_up::Windows,
+    /// Of followers that [lack much](catch_up).
+    windows: ByStore<Semaphore>,
 }
 
 impl Outbound {
@@ -63,15 +67,14 @@ impl Outbound {
         staging: Arc<Staging>,
         timings: RaftTimings,
     ) -> Self {
-        let (sent, heartbeats) = (Sent::new(), heartbeats::Links::default());
         Self(Arc::new(Shared {
             client,
             resolve,
             staging,
             timings,
-            sent,
-            heartbeats,
-            windows: catch_up::Windows::default(),
+            sent: Sent::new(),
+            heartbeats: ByStore::new(),
+            windows: ByStore::new(),
         }))
     }
 

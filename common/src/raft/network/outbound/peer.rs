@@ -17,10 +17,10 @@ use openraft::raft::{
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
 use super::answer::{Answer, Awaited};
-use super::catch_up::{CatchUp, Footing, Window};
+use super::catch_up::{CatchUp, Footing, WINDOW, Window};
 use super::failure::Failure;
 use super::heartbeats::BeatLine;
 use super::horizon::Horizon;
@@ -239,7 +239,7 @@ impl Line for PeerReplica {
     }
 
     fn window(&self) -> Window {
-        self.shared.windows.to(self.store)
+        self.shared.windows.share(self.store, || Semaphore::new(WINDOW))
     }
 }
 

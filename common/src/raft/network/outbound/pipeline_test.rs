@@ -7,12 +7,12 @@ use futures::channel::mpsc;
 use openraft::error::Unreachable;
 use openraft::network::RPCOption;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
-use super::super::catch_up::Windows;
+use super::super::catch_up::WINDOW;
 use super::super::spares::Spares;
 use super::*;
-use crate::ids::{ReplicaId, StoreId};
+use crate::ids::ReplicaId;
 use crate::raft::network::COMMIT_TOLD_WITHIN;
 use crate::raft::types::{Command, CommittedLeaderId, Entry, Payload, Vote};
 
@@ -37,7 +37,7 @@ impl Default for Script {
         Self {
             appends: Arc::default(),
             footing: Footing::Even,
-            window: Windows::default().to(StoreId(2)),
+            window: Arc::new(Semaphore::new(WINDOW)),
         }
     }
 }
