@@ -1,4 +1,5 @@
-//! What stores tell each other of their own troubles: that they [run short](crate::shortage) of room, that their [disk is slow](crate::slow_disk).
+//! What stores tell each other of their own troubles: that they [run short](crate::shortage) of room, that their [disk is slow](crate::slow_disk),
+//! that they are [about to stop](crate::farewell).
 //!
 //! It is said again and again as long as it lasts, and once when it is over. Who falls silent is believed to be well after a while, as it is by a store
 //! that has not heard of it.
@@ -6,16 +7,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use holdfast_common::clock::Instant;
+use futures::future::join_all;
+use holdfast_common::clock::{self, Instant};
 use holdfast_common::ids::StoreId;
-use holdfast_common::net::Lane;
+use holdfast_common::net::{Lane, Peer};
 use holdfast_common::proto;
 use parking_lot::Mutex;
 
 use crate::host::Host;
 
 /// For how long a store that has complained is believed.
-const BELIEVED: Duration = Duration::from_secs(10);
+pub(crate) const BELIEVED: Duration = Duration::from_secs(10);
 
 /// How long another store may take to hear of it: the next word is under way by then.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -45,17 +47,30 @@ impl Complaints {
 
 /// Tells the stores that share ranges with this one whether it has the trouble that `method` is for. One that does not know the message goes on as before.
 pub(crate) fn tell(host: &Host, method: u16, has_it: bool, now: Instant) {
-    let replicas = host.replicas();
-    let fellows: BTreeSet<_> = replicas
+    for peer in fellows(host) {
+        peer.call_with(method, proto::encode(&has_it), now + PATIENCE, drop);
+    }
+}
+
+/// As [`tell`], and waits for them to have heard it, a heartbeat interval at most.
+pub(crate) async fn tell_and_wait(host: &Host, method: u16, has_it: bool) {
+    let (peers, deadline) = (fellows(host), clock::now() + host.site.dormitory.heartbeat);
+    let calls = peers
+        .iter()
+        .map(|peer| peer.call(method, proto::encode(&has_it), deadline));
+    join_all(calls).await;
+}
+
+fn fellows(host: &Host) -> Vec<Peer> {
+    let (site, replicas) = (&host.site, host.replicas());
+    let stores: BTreeSet<_> = replicas
         .iter()
         .flat_map(|replica| replica.fellow_stores())
         .collect();
-    for store in fellows {
-        if let Some(address) = host.site.addresses.get(store) {
-            let peer = host.site.client.peer(&address, Lane::Fast);
-            peer.call_with(method, proto::encode(&has_it), now + PATIENCE, drop);
-        }
-    }
+    let addresses = stores.into_iter().filter_map(|store| site.addresses.get(store));
+    addresses
+        .map(|address| site.client.peer(&address, Lane::Fast))
+        .collect()
 }
 
 #[cfg(test)]

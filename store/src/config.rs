@@ -53,6 +53,9 @@ pub struct Config {
     /// How long a leader must have led undisturbed before the replicas of its range stop their timers, milliseconds, and work on
     /// without; 0 for never.
     pub hibernate_after_ms: u64,
+    /// While more replicas than this are awake on the store, they sleep as soon as they can, and followers bear with a late leader whose store
+    /// lives: the timers of thousands would leave no time for anything else.
+    pub hibernate_crowd: usize,
     /// When what the store has on disk is damaged, set it aside in the data directory (`quarantine-<time>`) and join as a new store,
     /// provided that the placement driver finds that every range can do without it.
     pub rebuild_damaged: bool,
@@ -80,7 +83,7 @@ pub struct Config {
     pub expire_every_ms: u64,
     /// Most bytes that are read a second to find what has expired; a short record counts for 256.
     pub expire_bytes_per_second: u64,
-    /// Time that requests in flight and leaderships have to leave when the store stops, milliseconds.
+    /// Time that requests in flight have to end when the store stops, milliseconds. Its leaderships leave before that, within ten seconds.
     pub shutdown_grace_ms: u64,
 }
 
@@ -104,6 +107,7 @@ impl Default for Config {
             raft_election_max_ms: 750,
             raft_spare_gather_ms: 750,
             hibernate_after_ms: 5_000,
+            hibernate_crowd: 256,
             rebuild_damaged: false,
             memory_bytes: 0,
             disk_reserve_bytes: 1 << 30,

@@ -31,6 +31,7 @@ mod disk;
 pub mod engine;
 mod expiry;
 mod failpoint;
+mod farewell;
 mod feed;
 mod flow;
 mod heartbeat;

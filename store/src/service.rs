@@ -314,6 +314,7 @@ impl StoreService {
             method::STORE_RECALL => self.recall(request, reply),
             method::STORE_SHORT => hear(&self.host.site.shortages, request, reply),
             method::STORE_SLOW => hear(&self.host.site.slow_disks.elsewhere, request, reply),
+            method::STORE_LEAVING => hear(&self.host.site.leaving, request, reply),
             method::STORE_COPIED => self.copied(request, reply),
             _ => reply.fail(ErrorCode::UnknownMethod, "not a method of a store"),
         }

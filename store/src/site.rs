@@ -50,6 +50,8 @@ pub(crate) struct Site {
     pub disk: Arc<DiskGuard>,
     /// Which of the other stores run short of room.
     pub shortages: Complaints,
+    /// Which of them are about to stop.
+    pub leaving: Complaints,
     /// Whose disks do not keep up.
     pub slow_disks: SlowDisks,
     /// Something happened that the placement driver should hear of soon.

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use futures::{StreamExt, stream};
 use holdfast_common::ids::StoreId;
 use holdfast_common::net::{Client, ClusterIdCell, PeerInfo, Role, Server, ServerConfig};
 use holdfast_common::proto::permitted;
@@ -28,8 +27,10 @@ use crate::cut::Cuts;
 use crate::disk::{self, DiskGuard, Limits};
 use crate::engine::{self, Engine};
 use crate::expiry;
+use crate::farewell;
 use crate::feed::{self, Feeds};
 use crate::flow::Flow;
+use crate::hibernate::crowd::Crowd;
 use crate::hibernate::liveness::Liveness;
 use crate::hibernate::pulse::Pulse;
 use crate::hibernate::support::Supports;
@@ -42,7 +43,6 @@ use crate::ranges::Ranges;
 use crate::read::lease::Terms;
 use crate::reclaim;
 use crate::recovery;
-use crate::replica::Replica;
 use crate::replica::meetings::Meetings;
 use crate::replica::queue::Bounds;
 use crate::service::StoreService;
@@ -50,12 +50,6 @@ use crate::site::{Alarm, Site};
 use crate::slow_disk::SlowDisks;
 use crate::startup;
 use crate::trim;
-
-/// Longest time that handing leaderships over may take when the store stops.
-const HAND_OVER: Duration = Duration::from_secs(2);
-
-/// Leaderships handed over at a time.
-const HAND_OVERS: usize = 32;
 
 /// Why a store does not start.
 #[derive(Debug, thiserror::Error)]
@@ -184,6 +178,7 @@ impl Store {
             staging: staging.clone(),
             disk,
             shortages: Complaints::default(),
+            leaving: Complaints::default(),
             slow_disks: SlowDisks::default(),
             changed: Notify::new(),
             waiting: Bounds {
@@ -251,9 +246,10 @@ impl Store {
         self.host.site.alarm.raised().await
     }
 
-    /// Stops in order: watchers sent elsewhere, no new requests, those in flight answered, leaderships handed over, groups shut
+    /// Stops in order: leaderships handed over, watchers sent elsewhere, no new requests, those in flight answered, groups shut
     /// down, databases closed.
     pub(crate) async fn stop(self) {
+        farewell::begin(&self.host).await;
         // While they can still hear how far they are.
         self.host.site.feeds.stop().await;
         self.serving.cancel();
@@ -262,7 +258,7 @@ impl Store {
         if clock::timeout(self.grace, self.service.wait()).await.is_err() {
             tracing::warn!("requests in flight did not end in time");
         }
-        hand_over(self.host.replicas().to_vec()).await;
+        farewell::end(&self.host).await;
         self.background.cancel();
         self.host.stop_all().await;
         self.host.site.checks.stop().await;
@@ -336,6 +332,12 @@ fn dormitory(config: &Config, timings: &RaftTimings, log: log::Progress) -> Dorm
         after: (!after.is_zero()).then_some(after),
         heartbeat: timings.heartbeat,
         election_min: timings.election_min,
+        // Where nobody sleeps, nothing is to be had from hurrying them.
+        crowd: Crowd::of_more_than(if after.is_zero() {
+            usize::MAX
+        } else {
+            config.hibernate_crowd
+        }),
         liveness: Liveness::new(timings.election_max),
         pulse: Pulse::begin(clock::now(), timings.heartbeat),
         supports: Supports::default(),
@@ -373,21 +375,6 @@ async fn open(
         Ok((log, engine, Arc::new(disk)))
     };
     blocking::run(open).await.map_err(|_| Error::Interrupted)?
-}
-
-/// Hands over what leaderships can be, in bounded time.
-async fn hand_over(replicas: Vec<Arc<Replica>>) {
-    let led = replicas.into_iter().filter(|replica| replica.leads());
-    let handing = stream::iter(led).for_each_concurrent(HAND_OVERS, |replica| async move {
-        let Ok(_slot) = replica.begin_step() else { return };
-        let Some(to) = replica.successor(&[]) else { return };
-        if let Err(error) = replica.hand_over(to).await {
-            tracing::info!(range = %replica.range, %error, "a leadership was not handed over");
-        }
-    });
-    if clock::timeout(HAND_OVER, handing).await.is_err() {
-        tracing::warn!("not every leadership was handed over in time");
-    }
 }
 
 fn io(what: impl FnOnce() -> String) -> impl FnOnce(std::io::Error) -> Error {

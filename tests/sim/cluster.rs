@@ -33,6 +33,8 @@ pub(crate) struct Cluster {
     pub(crate) fallen: Vec<(u64, String, Step)>,
     /// When machines that are down start again.
     restarts: Vec<(u64, usize)>,
+    /// So many replicas that are awake on a store are no crowd yet.
+    crowd: usize,
 }
 
 impl Cluster {
@@ -60,6 +62,12 @@ impl Cluster {
             ended: Vec::new(),
             fallen: Vec::new(),
             restarts: Vec::new(),
+            // There are never hundreds here: in every third play two are too many.
+            crowd: if seed % 3 == 2 {
+                1
+            } else {
+                holdfast_store::Config::default().hibernate_crowd
+            },
         };
         for at in 0..cluster.machines.len() {
             if cluster.machines[at].role != Role::Clients {
@@ -184,6 +192,7 @@ impl Cluster {
                     rpc: machine.port(STORE_RPC),
                     placement,
                     hibernate_after_ms: 1_500,
+                    hibernate_crowd: self.crowd,
                     // Its disks are small, and never full.
                     disk_reserve_bytes: 0,
                     // Not what this machine has: a seed plays the same everywhere.

@@ -131,6 +131,8 @@ pub mod method {
     pub const STORE_COPIED: u16 = 0x040f;
     /// A `bool`, whether the disk of the store that calls is slow → `()`, between stores.
     pub const STORE_SLOW: u16 = 0x0410;
+    /// A `bool`, whether the store that calls is about to stop → `()`, between stores.
+    pub const STORE_LEAVING: u16 = 0x0411;
 }
 
 /// Which methods a process with a certificate may call at a placement member or a store: the one table of who may say what.
@@ -139,7 +141,7 @@ pub mod method {
 /// | caller | at a placement member | at a store |
 /// |---|---|---|
 /// | placement member | the group's Raft messages, joining, the map | steps, surveys, checks |
-/// | store | registration, heartbeats, findings, a slow disk, ids, the map, the members | its groups' Raft messages, absorbing, sleep and wake, sums of replicas, troubles with disks, what is copied, reads |
+/// | store | registration, heartbeats, findings, a slow disk, ids, the map, the members | its groups' Raft messages, absorbing, sleep and wake, sums of replicas, troubles with disks, that it is about to stop, what is copied, reads |
 /// | router | the map, the members, tokens | reads and writes |
 /// | tool of an operator | nothing | nothing |
 pub fn permitted(callee: Role, caller: Role, method: u16) -> bool {
@@ -158,6 +160,7 @@ pub fn permitted(callee: Role, caller: Role, method: u16) -> bool {
             | method::STORE_SHORT
             | method::STORE_COPIED
             | method::STORE_SLOW
+            | method::STORE_LEAVING
     );
     match (callee, caller, method >> 8) {
         (_, Role::Admin, _) => false,

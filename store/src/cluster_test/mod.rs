@@ -1,6 +1,7 @@
 //! Stores without a placement driver: several in one process, over real sockets and directories, told what to do directly.
 
 mod check;
+mod crowd;
 mod cut;
 mod expiry;
 mod flow;
@@ -76,6 +77,8 @@ struct Cluster {
 struct Timers {
     heartbeat: u64,
     hibernate_after: u64,
+    /// In replicas.
+    crowd: usize,
     /// Time between two passes over a range for what has expired.
     expire_every: u64,
     /// Shortest and longest silence of a leader after which a replica campaigns.
@@ -87,6 +90,7 @@ impl Default for Timers {
         Self {
             heartbeat: 60,
             hibernate_after: Config::default().hibernate_after_ms,
+            crowd: Config::default().hibernate_crowd,
             expire_every: Config::default().expire_every_ms,
             election: (300, 500),
         }
@@ -200,6 +204,7 @@ impl Cluster {
         let config = Config {
             raft_heartbeat_ms: self.timers.heartbeat,
             hibernate_after_ms: self.timers.hibernate_after,
+            hibernate_crowd: self.timers.crowd,
             expire_every_ms: self.timers.expire_every,
             raft_election_min_ms: self.timers.election.0,
             raft_election_max_ms: self.timers.election.1,

@@ -4,7 +4,7 @@ use holdfast_common::proto::placement::Step;
 use holdfast_common::raft::network::Groups;
 
 use super::{Cluster, FIRST, Timers, eventually, replica};
-use crate::quarantine;
+use crate::{farewell, quarantine};
 
 #[tokio::test]
 async fn what_was_acknowledged_outlives_a_restart_of_all() {
@@ -117,9 +117,38 @@ async fn a_store_that_stops_hands_its_leaderships_over() {
     let mut cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
     cluster.write("a", "1").await;
     let old = cluster.await_leader(FIRST).await;
+    let replica = cluster.store(old).host.replica(FIRST).unwrap();
+    let term = replica.term();
     cluster.stop(old).await;
+    assert!(replica.term() > term, "it has heard of the election");
     // Nobody would campaign by himself so soon.
     cluster.await_leader(FIRST).await;
     assert_eq!(cluster.read("a").await.as_deref(), Some("1"));
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn a_store_that_is_about_to_stop_is_handed_no_leadership() {
+    let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
+    cluster.write("a", "1").await;
+    let leader = cluster.await_leader(FIRST).await;
+    let [leaving, staying] = cluster.others(leader)[..] else {
+        panic!("three stores")
+    };
+    let led = cluster.store(leader).host.replica(FIRST).unwrap();
+    let is_fit = || led.successor(&[replica(FIRST, staying)]).is_some();
+    eventually("it could take over", || async { is_fit().then_some(()) }).await;
+
+    // What it says may be late.
+    let host = &cluster.store(leaving).host;
+    eventually("it is passed over", || async {
+        farewell::begin(host).await;
+        (!is_fit()).then_some(())
+    })
+    .await;
+    cluster.write("a", "2").await;
+    cluster.same_applied(&[1, 2, 3]).await;
+    farewell::end(host).await;
+    eventually("it could again", || async { is_fit().then_some(()) }).await;
     cluster.stop_all().await;
 }

@@ -19,6 +19,8 @@ pub(crate) struct Member {
     pub votes: bool,
     /// The end of what it is known to have of the leader's log.
     pub matched: Option<LogId>,
+    /// Whether it has answered this leader in this term.
+    pub has_answered: bool,
     /// Whether its store does not answer.
     pub is_suspected: bool,
     /// Whether it is sent no entries until its store has room.
@@ -35,6 +37,8 @@ pub(crate) struct Leading {
     pub is_settled: bool,
     /// Whether anything is being changed.
     pub is_busy: bool,
+    /// Whether [too many](super::crowd) are awake on its store.
+    pub is_in_crowd: bool,
     pub others: Vec<Member>,
 }
 
@@ -60,7 +64,7 @@ pub(crate) enum Unfit {
     Unapplied,
     /// Its membership is changing, or does not include it.
     Unsettled,
-    /// A replica that can be reached, and is sent entries, is not known to have one of its term.
+    /// A replica that can be reached, and is sent entries, is not known to have one of its term; in a crowd, has not even answered.
     Behind,
     /// Those that can be reached are no majority.
     NoMajority,
@@ -84,7 +88,10 @@ pub(crate) fn may_sleep(leader: &Leading) -> Result<Plan, Unfit> {
     let (left, reached): (Vec<&Member>, Vec<&Member>) =
         leader.others.iter().partition(|other| other.is_suspected);
     // Who is left alone is sent what it lacks once there is room, whether its leader sleeps or not.
-    let is_ready = |other: &&Member| other.is_left_alone || is_present(other.matched);
+    // So is one that catches up, and would do so sooner without a crowd's timers.
+    let is_ready = |other: &&Member| {
+        other.is_left_alone || is_present(other.matched) || (leader.is_in_crowd && other.has_answered)
+    };
     if !reached.iter().all(is_ready) {
         return Err(Unfit::Behind);
     }

@@ -11,6 +11,7 @@ fn member(id: u64) -> Member {
         store: StoreId(id),
         votes: true,
         matched: Some(LAST),
+        has_answered: true,
         is_suspected: false,
         is_left_alone: false,
     }
@@ -23,6 +24,7 @@ fn leading(others: Vec<Member>) -> Leading {
         applied: Some(LAST),
         is_settled: true,
         is_busy: false,
+        is_in_crowd: false,
         others,
     }
 }
@@ -59,6 +61,16 @@ fn a_group_sleeps_when_all_its_replicas_agree() {
     assert_eq!(plan.leave, []);
     let alone = may_sleep(&leading(Vec::new())).unwrap();
     assert_eq!((alone.ask.len(), alone.leave.len()), (0, 0));
+}
+
+#[test]
+fn in_a_crowd_it_is_enough_that_who_is_behind_has_answered() {
+    let mut leader = leading(vec![member(2), member(3)]);
+    leader.is_in_crowd = true;
+    leader.others[1].matched = None;
+    assert_eq!(may_sleep(&leader).map(|plan| plan.ask.len()), Ok(2));
+    leader.others[1].has_answered = false;
+    assert_eq!(may_sleep(&leader), Err(Unfit::Behind));
 }
 
 #[test]

@@ -12,12 +12,14 @@
 //! - leaders that are read from in their sleep do so on the word of their followers' stores ([`support`]);
 //! - a store watches the stores that its sleepers rely on, and wakes those whose leader's store is gone or was started
 //!   again ([`watch`], [`liveness`]), unless it may be this store that is out of order ([`excuses`]). The same watch tells
-//!   replicas that are awake, too, that their leader's store is lost (`replica::succession`).
+//!   replicas that are awake, too, that their leader's store is lost (`replica::succession`);
+//! - while too many are awake, all of this is done so that they get fewer ([`crowd`]).
 //!
 //! What is decided, is decided by pure functions ([`judge`]). Safety rests on none of this but on [`support`]: terms, logs and
 //! leases are what they are, and a lease runs out by the clock whether anybody sleeps or not.
 
 pub(crate) mod activity;
+pub(crate) mod crowd;
 mod excuses;
 pub(crate) mod judge;
 pub(crate) mod liveness;
@@ -39,6 +41,7 @@ use holdfast_common::proto::hibernation::{HereIAm, MAX_REPLICAS, Sleep, SleepAns
 use holdfast_common::raft::log::Progress;
 use tokio_util::sync::CancellationToken;
 
+use self::crowd::Crowd;
 use self::liveness::Liveness;
 use self::pulse::Pulse;
 use self::support::Supports;
@@ -59,6 +62,8 @@ pub(crate) struct Dormitory {
     pub heartbeat: Duration,
     /// The shortest election timeout.
     pub election_min: Duration,
+    /// Who is awake here.
+    pub crowd: Crowd,
     /// Which of the other stores live.
     pub liveness: Liveness,
     /// Whether this one can tell news from what is old.

@@ -19,7 +19,7 @@ use super::judge::{Bed, Plan};
 use crate::host::Host;
 use crate::replica::Replica;
 
-/// Time between two rounds; at most, when ranges are to sleep after less.
+/// Time between two rounds; at most, when ranges are to sleep after less. In a crowd it is a heartbeat interval.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Most ranges in one round.
@@ -38,9 +38,16 @@ type Answers = HashMap<ReplicaId, (StoreId, u64)>;
 
 /// Runs rounds for as long as it is polled.
 pub(super) async fn run(host: &Arc<Host>, after: Duration) {
-    let mut ticks = clock::every(INTERVAL.min(after));
+    let dormitory = &host.site.dormitory;
+    let interval = INTERVAL.min(after);
+    let (mut ticks, mut due) = (clock::every(dormitory.heartbeat.min(interval)), clock::now());
     loop {
         ticks.tick().await;
+        let now = clock::now();
+        if now < due && !dormitory.crowd.is_there() {
+            continue;
+        }
+        due = now + interval;
         let tired = tired(host, after);
         if !tired.is_empty() {
             settle(host, tired).await;

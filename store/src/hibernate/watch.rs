@@ -68,6 +68,9 @@ pub(super) async fn run(host: &Arc<Host>) {
             host.site.changed.notify_one();
             rounds.alert(now);
         }
+        if dormitory.crowd.is_there() {
+            rounds.alert(now);
+        }
         if rounds.are_due(now) && look(host, now) > 0 {
             rounds.alert(now);
         }
@@ -163,12 +166,17 @@ fn ask(host: &Arc<Host>, store: StoreId, now: Instant) {
 
 /// Rouses who has to be; how many. Of many, the first heirs come first.
 fn look(host: &Host, now: Instant) -> usize {
-    let mut due: Vec<_> = host
-        .replicas()
+    let replicas = host.replicas();
+    replicas.iter().for_each(|replica| replica.mind_restraint(now));
+    let mut due: Vec<_> = replicas
         .iter()
         .filter_map(|replica| due(host, replica, now))
         .collect();
-    due.sort_by_key(|due| due.rank);
+    let is_awake_leader = |replica: &&Arc<Replica>| !replica.is_still() && replica.leads();
+    let leaders = replicas.iter().filter(is_awake_leader).count();
+    let mut room = 0..host.site.dormitory.crowd.room(leaders);
+    due.retain(|due| !due.can_wait || room.next().is_some());
+    due.sort_by_key(|due| (due.can_wait, due.rank));
     due.truncate(MAX_ROUSED);
     for Due { replica, cause, .. } in &due {
         cause.iter().for_each(|cause| replica.wake(*cause));
@@ -185,6 +193,8 @@ struct Due {
     replica: Arc<Replica>,
     /// Why a sleeper wakes; nothing for one that is awake, and shall stand for election.
     cause: Option<Cause>,
+    /// Whether its range serves meanwhile: it leads, and a store is back.
+    can_wait: bool,
 }
 
 /// Whether `replica` has to be roused; and which stores it wants to know about.
@@ -202,6 +212,7 @@ fn due(host: &Host, replica: &Arc<Replica>, now: Instant) -> Option<Due> {
             rank,
             replica: replica.clone(),
             cause: None,
+            can_wait: false,
         });
     };
     let relies_on = bed.relies_on.iter().map(|(store, _)| *store);
@@ -216,6 +227,7 @@ fn due(host: &Host, replica: &Arc<Replica>, now: Instant) -> Option<Due> {
         rank: bed.rank,
         replica: replica.clone(),
         cause: Some(cause),
+        can_wait: bed.leads,
     })
 }
 

@@ -13,6 +13,7 @@ pub(crate) mod held;
 pub(crate) mod meetings;
 pub(crate) mod queue;
 mod rest;
+mod restraint;
 pub(crate) mod retention;
 mod room;
 mod silence;
@@ -49,6 +50,7 @@ use self::fence::Fence;
 use self::freshness::Freshness;
 use self::held::Writes;
 use self::rest::Rest;
+use self::restraint::Restraint;
 use self::retention::Retention;
 use self::support::Supporters;
 use self::writes::stopping;
@@ -123,6 +125,7 @@ pub(crate) struct Replica {
     freshness: Freshness,
     retention: Mutex<Retention>,
     rest: Rest,
+    restraint: Restraint,
     hush: Hush,
     spares: Spares,
     /// Whether there is no majority without stores that run short of room.
@@ -173,7 +176,8 @@ impl Replica {
             load: Meter::default(),
             freshness: Freshness::default(),
             retention: Mutex::default(),
-            rest: Rest::default(),
+            rest: Rest::awake(&site.dormitory.crowd),
+            restraint: Restraint::default(),
             hush,
             spares,
             is_cramped: AtomicBool::new(false),
@@ -205,11 +209,6 @@ impl Replica {
     /// Whether it may have promised something that it does not remember.
     pub(crate) fn is_bound(&self, now: Instant) -> bool {
         self.bound_until.is_some_and(|until| now < until)
-    }
-
-    /// Lets it campaign.
-    pub(crate) fn allow_elections(&self) {
-        self.raft.runtime_config().elect(true);
     }
 
     /// Whether it was told to stop.

@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 
 use super::{Replica, voting};
 use crate::hibernate::activity::{Activity, Need, Trace};
+use crate::hibernate::crowd::{Awake, Crowd};
 use crate::hibernate::judge::{self, Bed, Following, Leading, Member, Plan};
 use crate::hibernate::liveness::Contact;
 use crate::metrics::{self, Cause};
@@ -54,29 +55,38 @@ struct State {
     activity: Activity,
     /// How often in a row the group did not fall asleep.
     refusals: u32,
-    /// When a leader may try again.
-    not_before: Instant,
+    /// When it last did not, and for how long a leader does not try again.
+    pause: (Instant, Duration),
     /// When the leader was last asked to wake.
     asked: Option<Instant>,
 }
 
 enum Phase {
-    Awake,
+    Awake { _counted: Awake },
     Asleep(Arc<Bed>),
 }
 
-impl Default for Rest {
-    fn default() -> Self {
+impl Phase {
+    fn awake(crowd: &Crowd) -> Self {
+        Self::Awake {
+            _counted: crowd.join(),
+        }
+    }
+}
+
+impl Rest {
+    /// Of a replica that begins.
+    pub(super) fn awake(crowd: &Crowd) -> Self {
         let now = clock::now();
         Self {
             still: AtomicBool::new(false),
             stirs: AtomicBool::new(true),
             state: Mutex::new(State {
-                phase: Phase::Awake,
+                phase: Phase::awake(crowd),
                 roused: now,
                 activity: Activity::new(now),
                 refusals: 0,
-                not_before: now,
+                pause: (now, Duration::ZERO),
                 asked: None,
             }),
         }
@@ -86,7 +96,7 @@ impl Default for Rest {
 impl State {
     fn bed(&self) -> Option<&Arc<Bed>> {
         match &self.phase {
-            Phase::Awake => None,
+            Phase::Awake { .. } => None,
             Phase::Asleep(bed) => Some(bed),
         }
     }
@@ -94,7 +104,7 @@ impl State {
     fn put_off(&mut self, now: Instant) {
         self.refusals = self.refusals.saturating_add(1);
         let pause = Duration::from_secs(1 << self.refusals.min(6)).min(LONGEST_PAUSE);
-        self.not_before = now + clock::jittered(pause);
+        self.pause = (now, clock::jittered(pause));
     }
 
     /// Whether a follower was read from within `time`.
@@ -121,6 +131,9 @@ impl Replica {
     /// A Raft message came for it, of entries or a heartbeat if it names a `leader`: it sleeps on if that is the one that it
     /// sleeps under.
     pub(crate) fn hear(&self, leader: Option<Leader>) {
+        if leader.is_some() {
+            self.restraint.hear();
+        }
         if self.is_still() {
             let is_own = |bed: &Bed| {
                 let own = Leader {
@@ -157,7 +170,7 @@ impl Replica {
     fn rouse(&self, state: &mut State, cause: Cause) {
         let now = clock::now();
         self.part();
-        state.phase = Phase::Awake;
+        state.phase = Phase::awake(&self.site.dormitory.crowd);
         state.roused = now;
         if cause == Cause::Refused {
             state.put_off(now);
@@ -248,13 +261,18 @@ impl Replica {
         tokio::spawn(async move { raft.trigger().heartbeat().await.ok() });
     }
 
-    /// Whether it leads, is awake, and has been undisturbed for `after`; and did not try to sleep just now.
+    /// Whether it leads, is awake, and has been undisturbed for `after`; and did not try to sleep just now. In a crowd it does not wait, and pauses briefly.
     pub(crate) fn is_tired(&self, after: Duration, now: Instant) -> bool {
         if self.is_still() || !self.leads() {
             return false;
         }
         let state = self.rest.state.lock();
-        now.saturating_duration_since(state.roused) >= after && now >= state.not_before
+        let (dormitory, (refused, pause)) = (&self.site.dormitory, state.pause);
+        let paused = now.saturating_duration_since(refused);
+        if dormitory.crowd.is_there() {
+            return paused >= pause.min(dormitory.election_min);
+        }
+        now.saturating_duration_since(state.roused) >= after && paused >= pause
     }
 
     /// Who has to agree for this leader to sleep, if it may.
@@ -425,11 +443,13 @@ impl Replica {
                 .replication
                 .as_ref()
                 .and_then(|replication| *replication.get(id)?);
+            let acked = metrics.heartbeat.as_ref().and_then(|acked| *acked.get(id)?);
             Member {
                 id: *id,
                 store: node.store,
                 votes: voters.iter().any(|voters| voters.contains(id)),
                 matched: matched.map(|id| position(&id)),
+                has_answered: acked.is_some(),
                 is_suspected: matches!(liveness.contact(node.store, now), Contact::Suspected(_)),
                 is_left_alone: self.leaves_alone(*id),
             }
@@ -441,6 +461,7 @@ impl Replica {
             applied: metrics.last_applied.as_ref().map(position),
             is_settled: voters.len() == 1 && voting(membership, self.id) != Voting::No,
             is_busy,
+            is_in_crowd: self.site.dormitory.crowd.is_there(),
             others,
         }
     }

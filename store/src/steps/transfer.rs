@@ -16,6 +16,7 @@ use holdfast_common::raft::types::TypeConfig;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 
+use crate::hibernate::judge;
 use crate::replica::{Peer, Replica};
 
 /// Most entries that the next leader may lack: it is sent them before it campaigns, while nobody takes writes.
@@ -44,7 +45,7 @@ impl Replica {
         let peer = self.peers().into_iter().find(|peer| peer.id == to);
         if !is_there || !peer.is_some_and(|peer| self.can_take_over(&peer)) {
             return Err(StepError::Busy(format!(
-                "replica {to} is not live, not caught up, was just started, has no room or a slow disk"
+                "replica {to} is not live, not caught up, was just started, is about to stop, has no room or a slow disk"
             )));
         }
         // Few entries may be long in coming: their follower takes turns with all that lack much at its store.
@@ -70,8 +71,10 @@ impl Replica {
             .peers()
             .into_iter()
             .filter(|peer| self.can_take_over(peer) && stays(&peer.id));
+        // Ranges differ in their heirs: all that a store leads does not go to one other.
+        let voters: Vec<_> = membership.voter_ids().collect();
         fit.filter(|peer| !except.contains(&peer.id))
-            .min_by_key(|peer| peer.lag)
+            .min_by_key(|peer| (peer.lag, judge::rank(self.range, peer.id, self.id, &voters)))
             .map(|peer| peer.id)
     }
 
@@ -160,7 +163,15 @@ impl Replica {
     fn can_take_over(&self, peer: &Peer) -> bool {
         let fit = peer.live && peer.lag.is_some_and(|lag| lag <= MAX_LAG);
         let is_slower = self.has_slow_disk(peer.id) && !self.site.slow_disks.is_here();
-        fit && !is_slower && !self.is_just_started(peer.id) && !self.leaves_alone(peer.id)
+        fit && !is_slower
+            && !self.is_just_started(peer.id)
+            && !self.leaves_alone(peer.id)
+            && !self.is_leaving(peer.id)
+    }
+
+    fn is_leaving(&self, other: ReplicaId) -> bool {
+        let leaving = self.site.leaving.known(clock::now());
+        self.store_of(other).is_some_and(|store| leaving.contains(&store))
     }
 
     fn has_slow_disk(&self, other: ReplicaId) -> bool {

@@ -48,12 +48,18 @@ async fn a_store_that_lacks_much_of_many_ranges_holds_nobody_up() -> anyhow::Res
     for task in tasks {
         task.await??;
     }
-    for (when, writes) in [("away", &away), ("back", &back), ("needed", &needed)] {
+    for (when, writes) in [("away", &away), ("needed", &needed)] {
         ensure!(
             2 * writes.middle() >= before.middle(),
             "less than half of the writes go on while it is {when}"
         );
     }
+    // The stores share one machine, which the writes alone keep busy. What this one has missed is a third of the work of 48 s: to make up for it
+    // takes more than half of the 30 s that it has.
+    ensure!(
+        4 * back.middle() >= before.middle(),
+        "less than a quarter of the writes go on while it catches up"
+    );
     ensure!(
         10 * away.least().min(back.least()) >= before.middle(),
         "a second with less than a tenth of the writes"

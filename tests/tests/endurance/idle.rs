@@ -4,14 +4,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use holdfast_tests::{Cluster, Member};
-use serde_json::json;
 
 use crate::memory::resident;
-use crate::{MINUTE, cluster};
+use crate::{MINUTE, cluster, cut};
 
 const RANGES: usize = 3_000;
-/// Cuts in one request.
-const CUTS: usize = 500;
 /// Ranges are asleep by then, again too once those that the lost store led have other leaders.
 const TO_REST: Duration = Duration::from_secs(30);
 const LOOK: Duration = Duration::from_secs(10);
@@ -64,13 +61,8 @@ async fn three_thousand_idle_ranges_cost_next_to_nothing() -> anyhow::Result<()>
     let admin = cluster.admin();
     admin.place_by_hand().await?;
     let one_range = resident(stores(&cluster)?.first().context("no store")?.1)?;
-    let keys: Vec<String> = (1..RANGES).map(|number| format!("{number:04}")).collect();
     let begun = Instant::now();
-    for keys in keys.chunks(CUTS) {
-        let body = json!({ "keys": keys });
-        let (status, job) = admin.post_json("/v1/ranges/split?wait=true", &body).await?;
-        ensure!(status == 200 && job["state"] == "done", "{status}: {job}");
-    }
+    cut(&admin, RANGES).await?;
     println!("{RANGES} ranges after {:.0?}", begun.elapsed());
     admin.settled(3, 5 * MINUTE).await?;
 

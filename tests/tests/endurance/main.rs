@@ -20,6 +20,7 @@ mod outage;
 mod overload;
 mod probe;
 mod restart;
+mod rolling;
 mod scan;
 mod slow_disk;
 mod steady;
@@ -37,6 +38,9 @@ fn program() -> String {
 }
 
 const MINUTE: Duration = Duration::from_secs(60);
+
+/// Most keys in one request to split.
+const CUTS: usize = 1_000;
 
 /// How long something is kept up: as `HOLDFAST_SECONDS` says, or else `otherwise`.
 fn length(otherwise: Duration) -> anyhow::Result<Duration> {
@@ -72,9 +76,11 @@ async fn started(options: Options) -> anyhow::Result<Cluster> {
 /// Cuts the empty key space at `{000..}` into so many ranges.
 async fn cut(admin: &Admin, ranges: usize) -> anyhow::Result<()> {
     let keys: Vec<String> = (1..ranges).map(|number| format!("{number:03}")).collect();
-    let body = json!({ "keys": keys });
-    let (status, job) = admin.post_json("/v1/ranges/split?wait=true", &body).await?;
-    ensure!(status == 200 && job["state"] == "done", "{status}: {job}");
+    for keys in keys.chunks(CUTS) {
+        let body = json!({ "keys": keys });
+        let (status, job) = admin.post_json("/v1/ranges/split?wait=true", &body).await?;
+        ensure!(status == 200 && job["state"] == "done", "{status}: {job}");
+    }
     Ok(())
 }
 

@@ -1,0 +1,124 @@
+//! What changes while too many replicas of a store are awake ([ADR 20](../../../docs/adr/0020-a-crowd-is-sent-to-sleep.md)).
+//!
+//! Timers cost processor time for each replica. With thousands running, heartbeats are late, followers campaign, every new leader stays awake
+//! for its seconds and is replaced before they are over: nobody ever sleeps again, though what woke them is long past. So in a *crowd*
+//!
+//! - leaders sleep as soon as they may, and do not wait for followers to catch up;
+//! - leaders that have to wake for a store that is back do so as others fall asleep;
+//! - followers are patient with a leader whose store lives ([`holds_back`]).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use super::liveness::Contact;
+
+/// For how long a follower in a crowd bears the silence of a leader whose store lives. It may lead no more, and nobody else know.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// So many leaders wake in each look however many are awake: those may never sleep.
+const TRICKLE: usize = 16;
+
+/// The replicas of a store that are awake.
+#[derive(Debug)]
+pub(crate) struct Crowd {
+    /// So many are none yet.
+    limit: usize,
+    awake: Arc<AtomicUsize>,
+}
+
+/// A replica counts as awake for as long as it has this.
+#[derive(Debug)]
+pub(crate) struct Awake(Arc<AtomicUsize>);
+
+impl Crowd {
+    /// Nobody yet. More than `limit` are a crowd.
+    pub(crate) fn of_more_than(limit: usize) -> Self {
+        let awake = Arc::default();
+        Self { limit, awake }
+    }
+
+    /// Counts one more.
+    pub(crate) fn join(&self) -> Awake {
+        self.awake.fetch_add(1, Ordering::Relaxed);
+        Awake(self.awake.clone())
+    }
+
+    /// Whether too many are awake.
+    pub(crate) fn is_there(&self) -> bool {
+        self.awake.load(Ordering::Relaxed) > self.limit
+    }
+
+    /// How many more leaders may wake now that could as well wait, while `leaders` are awake.
+    pub(crate) fn room(&self, leaders: usize) -> usize {
+        self.limit.saturating_sub(leaders).max(TRICKLE)
+    }
+}
+
+impl Drop for Awake {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The leader of a follower, as that knows it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Followed {
+    /// What is known of its store.
+    pub store: Contact,
+    /// Whether that was started again since it is followed.
+    pub is_reborn: bool,
+    /// For how long the follower has been awake without a word from it.
+    pub silent: Duration,
+}
+
+/// Whether a follower in a crowd does not campaign when its election timeout is over: its leader is late, most likely, and not gone.
+pub(crate) fn holds_back(leader: &Followed) -> bool {
+    !matches!(leader.store, Contact::Suspected(_)) && !leader.is_reborn && leader.silent < PATIENCE
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn there_is_a_crowd_while_more_than_so_many_are_awake() {
+        let crowd = Crowd::of_more_than(2);
+        let mut awake = vec![crowd.join(), crowd.join()];
+        assert!(!crowd.is_there());
+        awake.push(crowd.join());
+        assert!(crowd.is_there());
+        awake.swap_remove(0);
+        assert!(!crowd.is_there());
+    }
+
+    #[test]
+    fn leaders_wake_as_others_fall_asleep_and_a_few_in_any_case() {
+        let crowd = Crowd::of_more_than(256);
+        let room = [0, 200, 256, 3_000].map(|leaders| crowd.room(leaders));
+        assert_eq!(room, [256, 56, TRICKLE, TRICKLE]);
+    }
+
+    #[test]
+    fn a_follower_holds_back_for_a_while_unless_its_leaders_store_is_lost() {
+        let late = Followed {
+            store: Contact::Lives(1),
+            is_reborn: false,
+            silent: PATIENCE / 2,
+        };
+        type Change = fn(&mut Followed);
+        let cases: [(bool, Change); 5] = [
+            (true, |_| {}),
+            // This store was just started.
+            (true, |leader| leader.store = Contact::Unknown),
+            (false, |leader| leader.store = Contact::Suspected(Duration::ZERO)),
+            (false, |leader| leader.is_reborn = true),
+            (false, |leader| leader.silent = PATIENCE),
+        ];
+        for (holds, change) in cases {
+            let mut leader = late;
+            change(&mut leader);
+            assert_eq!(holds_back(&leader), holds, "{leader:?}");
+        }
+    }
+}
