@@ -63,12 +63,22 @@ def check_metrics(cluster):
 def work(cluster):
     """A split, and a move that takes a snapshot, under load. Answers with a store to kill: one that holds what was moved."""
     cluster.admin("range", "split", "--at", "k000000000010000")
+    return until("a range was moved", 90, lambda: move(cluster))
+
+
+def move(cluster):
+    """The name of the store that a range was moved to. Nothing while a store has yet to join, or the driver moves that range itself."""
     moved = cluster.api("/v1/ranges?key=k000000000020000")["items"][0]
     here = {replica["store_id"] for replica in moved["replicas"]}
     stores = {store["id"]: store["name"] for store in cluster.api("/v1/stores")["items"]}
-    target = next(store for store in stores if store not in here)
-    source = next(store for store in here if store != moved["leader_store"])
-    cluster.admin("range", "move", moved["id"], "--from", source, "--to", target)
+    target = next((store for store in stores if store not in here), None)
+    source = next((store for store in here if store != moved["leader_store"]), None)
+    if target is None or source is None:
+        return None
+    try:
+        cluster.admin("range", "move", moved["id"], "--from", source, "--to", target)
+    except subprocess.CalledProcessError:
+        return None
     return stores[target]
 
 
