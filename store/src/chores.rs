@@ -22,6 +22,9 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// Rounds between two looks at those, too, who slept at the last one and had been asked for nothing: there may be thousands.
 const ROUNDS_PER_ROLL_CALL: u32 = 5;
 
+/// Most logs that are looked at in every round. More share the writes, so that each grows slowly, and wait for the roll call.
+const FEW: usize = 256;
+
 /// Rounds between two counts of the groups.
 const ROUNDS_PER_COUNT: u32 = 10;
 
@@ -53,7 +56,9 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
         if everybody {
             shortage::look(&host, &mut shortages, now);
         }
-        compact(&stirring, now).await;
+        if everybody || stirring.len() <= FEW {
+            compact(&stirring, now).await;
+        }
         if round.is_multiple_of(ROUNDS_PER_COUNT) {
             count(&host);
             metrics::feeds(&host.site.feeds);

@@ -7,7 +7,6 @@ use holdfast_common::clock::{self, Instant};
 use holdfast_common::ids::StoreId;
 use holdfast_common::net::{Client, Leases};
 use holdfast_common::raft::network::Staging;
-use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::addresses::Addresses;
@@ -18,6 +17,7 @@ use crate::disk::DiskGuard;
 use crate::engine::Engine;
 use crate::feed::Feeds;
 use crate::flow::Flow;
+use crate::heartbeat::news::News;
 use crate::hibernate::Dormitory;
 use crate::memory::Room;
 use crate::ranges::Ranges;
@@ -54,8 +54,8 @@ pub(crate) struct Site {
     pub leaving: Complaints,
     /// Whose disks do not keep up.
     pub slow_disks: SlowDisks,
-    /// Something happened that the placement driver should hear of soon.
-    pub changed: Notify,
+    /// What the placement driver should hear of soon.
+    pub news: News,
     /// Bounds on what waits at one replica.
     pub waiting: Bounds,
     /// Room for the writes that wait, or are under way, at all of them.

@@ -14,7 +14,7 @@ use holdfast_common::raft::log::{self, LogEngine};
 use holdfast_common::raft::network::{Inbound, Outbound, RaftTimings, SnapshotLimits, Staging};
 use holdfast_common::tls::Tls;
 use holdfast_common::{blocking, clock};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -30,6 +30,7 @@ use crate::expiry;
 use crate::farewell;
 use crate::feed::{self, Feeds};
 use crate::flow::Flow;
+use crate::heartbeat::news::News;
 use crate::hibernate::crowd::Crowd;
 use crate::hibernate::liveness::Liveness;
 use crate::hibernate::pulse::Pulse;
@@ -180,7 +181,7 @@ impl Store {
             shortages: Complaints::default(),
             leaving: Complaints::default(),
             slow_disks: SlowDisks::default(),
-            changed: Notify::new(),
+            news: News::default(),
             waiting: Bounds {
                 items: config.max_waiting,
                 bytes: config.max_waiting_bytes,

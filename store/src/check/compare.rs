@@ -274,7 +274,7 @@ impl Host {
                 replicas = %Shown(report),
                 "the replicas of this range hold different data: see HoldfastReplicasDiffer in docs/runbook.md"
             );
-            self.site.changed.notify_one();
+            self.site.news.of(report.range);
         }
         let _ = self.differing();
     }

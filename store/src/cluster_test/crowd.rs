@@ -65,3 +65,17 @@ async fn followers_in_a_crowd_bear_with_a_silent_leader_whose_store_lives_but_no
     cluster.write("a", "1").await;
     cluster.stop_all().await;
 }
+
+/// It took itself for one that is read from, and so each election kept a range awake for seconds.
+#[tokio::test]
+async fn a_follower_that_a_message_woke_agrees_to_sleep_again_at_once() {
+    let cluster = Cluster::with_first_range_and(3, crowded()).await;
+    cluster.write("a", "0").await;
+    cluster.all_asleep(&[1, 2, 3]).await;
+    let follower = cluster.others(cluster.await_leader(FIRST).await)[0];
+    let follower = cluster.store(follower).host.replica(FIRST).unwrap();
+    follower.hear(None);
+    assert!(!follower.is_still());
+    cluster.all_asleep(&[1, 2, 3]).await;
+    cluster.stop_all().await;
+}

@@ -12,6 +12,7 @@ use super::split::RIGHT;
 use super::{Cluster, FIRST, Timers, eventually, key};
 use crate::metrics::Cause;
 use crate::read::lease::{self, Lease};
+use crate::replica::Replica;
 
 /// How soon ranges fall asleep in these tests, milliseconds.
 const SOON: u64 = 300;
@@ -315,5 +316,26 @@ async fn steps_find_a_sleeping_range_awake() {
     .await;
     cluster.all_asleep(&[1, 2]).await;
     assert_eq!(cluster.read("a").await.as_deref(), Some("1"));
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn a_client_that_asks_for_a_lost_leader_rouses_the_first_heir_ahead_of_the_watch() {
+    let cluster = Cluster::drowsy(3).await;
+    cluster.write("a", "0").await;
+    cluster.all_asleep(&[1, 2, 3]).await;
+    let followers = cluster.others(cluster.await_leader(FIRST).await).into_iter();
+    let mut heirs: Vec<_> = followers
+        .filter_map(|store| cluster.store(store).host.replica(FIRST))
+        .collect();
+    heirs.sort_by_key(|heir| heir.bed().unwrap().rank);
+    // All stores run on this thread: none answers meanwhile, and no watch looks.
+    std::thread::sleep(2 * heirs[0].site.terms.lease);
+    let is_roused = |heir: &Arc<Replica>| {
+        heir.refer();
+        !heir.is_still()
+    };
+    assert_eq!(heirs.iter().map(is_roused).collect::<Vec<_>>(), [true, false]);
+    cluster.write("a", "1").await;
     cluster.stop_all().await;
 }

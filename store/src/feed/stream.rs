@@ -70,7 +70,7 @@ pub(crate) fn serve(replica: Arc<Replica>, request: FeedRequest, reply: Reply) {
 async fn tell(replica: &Replica, request: &FeedRequest, stream: &mut StreamReply) -> Result<(), Ended> {
     replica.admit_span(request.target, &request.span)?;
     if !replica.leads() {
-        return Err(replica.not_leader().into());
+        return Err(replica.refer().into());
     }
     let reader = Reader::enter(replica, request);
     // Once more: a split that was applied just before he came has not dismissed him. He would be told that he knows all that has changed,

@@ -4,10 +4,11 @@
 //! than [`SPACING`]. One is under way at a time. When the driver is silent the store goes on without it; after long, its
 //! leaders may even split what has grown far too large ([`valve`]).
 //!
-//! After a change all replicas are looked at, and every [`ROLL_CALL`]. In between those are left out that sleep and are asked for nothing: there
-//! may be thousands.
+//! There may be thousands of replicas, so all are looked at only every [`ROLL_CALL`], and when one is gone. A regular heartbeat leaves out those that
+//! sleep and are asked for nothing; one that [`news`] has called for, all that sleep and are not named.
 
 mod differ;
+pub(crate) mod news;
 mod rates;
 mod report;
 mod valve;
@@ -68,8 +69,10 @@ pub(crate) struct Heart {
     introduction: Register,
     differ: Differ,
     reporter: Reporter,
-    /// When all replicas were last looked at, unless something has changed since.
-    roll_called: Option<Instant>,
+    /// When all replicas were last looked at.
+    roll_called: Instant,
+    /// When the last regular heartbeat was.
+    beaten: Instant,
     interval: Duration,
     split_bytes: u64,
     /// Load above which the keys that are asked for are sampled, units a second.
@@ -100,7 +103,8 @@ impl Heart {
             placement,
             introduction,
             reporter: Reporter::default(),
-            roll_called: None,
+            roll_called: clock::now(),
+            beaten: clock::now(),
             interval: FIRST_INTERVAL,
             split_bytes: 0,
             sample_above: u64::MAX,
@@ -121,8 +125,8 @@ impl Heart {
             let spacing = if self.is_stranger { AS_A_STRANGER } else { SPACING };
             let earliest = clock::now() + spacing;
             tokio::select! {
-                () = host.site.changed.notified() => self.roll_called = None,
-                () = clock::sleep(self.interval) => {}
+                () = host.site.news.comes() => {}
+                () = clock::sleep_until(self.beaten + self.interval) => {}
             }
             clock::sleep_until(earliest).await;
         }
@@ -131,10 +135,15 @@ impl Heart {
     /// Tells how everything is, and does what the answer asks for. While the log hangs it tells nothing: this store can't do its part, and is
     /// to count as lost if that lasts.
     pub(crate) async fn exchange(&mut self) {
-        if self.host.site.dormitory.hangs(clock::now()) {
+        let now = clock::now();
+        let is_regular = now >= self.beaten + self.interval;
+        if is_regular {
+            self.beaten = now;
+        }
+        if self.host.site.dormitory.hangs(now) {
             return;
         }
-        let (replicas, messages) = self.look();
+        let (replicas, messages) = self.look(is_regular);
         match self.tell(messages).await {
             Ok(()) => {
                 self.tell_findings().await;
@@ -149,15 +158,20 @@ impl Heart {
     }
 
     /// The replicas of which there may be something to say, and what there is.
-    fn look(&mut self) -> (Arc<[Arc<Replica>]>, Vec<Message>) {
+    fn look(&mut self, is_regular: bool) -> (Arc<[Arc<Replica>]>, Vec<Message>) {
+        let subjects = self.host.site.news.take();
         let (all, capacity) = (self.host.replicas(), self.host.site.disk.capacity());
-        if self.differ.starts_over() || self.roll_called.is_none_or(|at| at.elapsed() >= ROLL_CALL) {
-            self.roll_called = Some(clock::now());
+        if self.differ.starts_over() || subjects.are_all() || self.roll_called.elapsed() >= ROLL_CALL {
+            self.roll_called = clock::now();
             self.reporter.keep(&all);
             let reports = self.reporter.reports(&all, self.sample_above);
             return (all, self.differ.next(capacity, reports));
         }
-        let some = all.iter().filter(|replica| self.reporter.may_have_news(replica));
+        let some = all.iter().filter(|replica| {
+            !replica.is_still()
+                || subjects.name(replica.range)
+                || (is_regular && self.reporter.may_have_news(replica))
+        });
         let some: Arc<[_]> = some.cloned().collect();
         let reports = self.reporter.reports(&some, self.sample_above);
         (some, self.differ.next_of_some(capacity, reports))
@@ -198,7 +212,7 @@ impl Heart {
             .set_bytes_per_second(answer.move_bytes_per_second);
         if answer.want_full {
             self.differ.start_over();
-            self.host.site.changed.notify_one();
+            self.host.site.news.of_all();
         }
         for step in answer.steps {
             tokio::spawn(take(self.host.clone(), step));
@@ -276,7 +290,7 @@ impl Heart {
         match taken.await {
             Ok(_) => {
                 self.is_stranger = false;
-                self.host.site.changed.notify_one();
+                self.host.site.news.of_all();
                 tracing::info!("the placement driver has taken this store over");
             }
             Err(error) => tracing::debug!(%error, "the placement driver does not take this store over"),
@@ -358,7 +372,7 @@ impl Heart {
 async fn take(host: Arc<Host>, step: Step) {
     let range = step.range();
     match host.take_step(step.clone()).await {
-        Ok(()) => host.site.changed.notify_one(),
+        Ok(()) => host.site.news.of(range),
         Err(StepError::Refused(why)) => tracing::warn!(%range, ?step, why, "a step was refused"),
         Err(error) => tracing::debug!(%range, ?step, %error, "a step was not taken"),
     }

@@ -113,6 +113,11 @@ impl Activity {
         self.noted = now;
     }
 
+    /// It is read from, which the next look might see too late.
+    pub(crate) fn note_read(&mut self, now: Instant) {
+        self.read = Some(now);
+    }
+
     /// Whether there may be anything to look after.
     pub(crate) fn stirs(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.stirred) < STIRS_FOR

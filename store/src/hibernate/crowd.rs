@@ -8,13 +8,19 @@
 //! - followers are patient with a leader whose store lives ([`holds_back`]).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
+
+use holdfast_common::clock::Instant;
+use parking_lot::Mutex;
 
 use super::liveness::Contact;
 
 /// For how long a follower in a crowd bears the silence of a leader whose store lives. It may lead no more, and nobody else know.
 const PATIENCE: Duration = Duration::from_secs(10);
+
+/// For how long there is a crowd after too many were last seen awake: until the rest sleep, too. Else just not too many would stay up for their seconds.
+const LINGERS: Duration = Duration::from_secs(2);
 
 /// So many leaders wake in each look however many are awake: those may never sleep.
 const TRICKLE: usize = 16;
@@ -25,6 +31,10 @@ pub(crate) struct Crowd {
     /// So many are none yet.
     limit: usize,
     awake: Arc<AtomicUsize>,
+    /// The last look that found too many.
+    seen: Mutex<Option<Instant>>,
+    /// Whether that was lately, as of the last look.
+    lingers: AtomicBool,
 }
 
 /// A replica counts as awake for as long as it has this.
@@ -34,8 +44,12 @@ pub(crate) struct Awake(Arc<AtomicUsize>);
 impl Crowd {
     /// Nobody yet. More than `limit` are a crowd.
     pub(crate) fn of_more_than(limit: usize) -> Self {
-        let awake = Arc::default();
-        Self { limit, awake }
+        Self {
+            limit,
+            awake: Arc::default(),
+            seen: Mutex::default(),
+            lingers: AtomicBool::new(false),
+        }
     }
 
     /// Counts one more.
@@ -44,8 +58,22 @@ impl Crowd {
         Awake(self.awake.clone())
     }
 
-    /// Whether too many are awake.
+    /// Whether too many are awake, or were lately.
     pub(crate) fn is_there(&self) -> bool {
+        self.lingers.load(Ordering::Relaxed) || self.are_too_many()
+    }
+
+    /// Notes how it is. To be called regularly.
+    pub(crate) fn look(&self, now: Instant) {
+        let mut seen = self.seen.lock();
+        if self.are_too_many() {
+            *seen = Some(now);
+        }
+        let lingers = seen.is_some_and(|seen| now < seen + LINGERS);
+        self.lingers.store(lingers, Ordering::Relaxed);
+    }
+
+    fn are_too_many(&self) -> bool {
         self.awake.load(Ordering::Relaxed) > self.limit
     }
 
@@ -89,6 +117,18 @@ mod tests {
         awake.push(crowd.join());
         assert!(crowd.is_there());
         awake.swap_remove(0);
+        assert!(!crowd.is_there());
+    }
+
+    #[test]
+    fn a_crowd_that_was_seen_lingers_until_the_rest_have_had_time_to_fall_asleep() {
+        let (crowd, begin) = (Crowd::of_more_than(0), holdfast_common::clock::now());
+        let awake = crowd.join();
+        crowd.look(begin);
+        drop(awake);
+        crowd.look(begin + LINGERS / 2);
+        assert!(crowd.is_there());
+        crowd.look(begin + LINGERS);
         assert!(!crowd.is_there());
     }
 

@@ -11,7 +11,7 @@
 //!   Raft message to it, wakes it (`replica::rest`), and so does work that does not get on ([`activity`]);
 //! - leaders that are read from in their sleep do so on the word of their followers' stores ([`support`]);
 //! - a store watches the stores that its sleepers rely on, and wakes those whose leader's store is gone or was started
-//!   again ([`watch`], [`liveness`]), unless it may be this store that is out of order ([`excuses`]). The same watch tells
+//!   again ([`watch`], [`liveness`], [`rouse`]), unless it may be this store that is out of order ([`excuses`]). The same watch tells
 //!   replicas that are awake, too, that their leader's store is lost (`replica::succession`);
 //! - while too many are awake, all of this is done so that they get fewer ([`crowd`]).
 //!
@@ -24,6 +24,7 @@ mod excuses;
 pub(crate) mod judge;
 pub(crate) mod liveness;
 pub(crate) mod pulse;
+pub(crate) mod rouse;
 mod settle;
 pub(crate) mod support;
 mod watch;

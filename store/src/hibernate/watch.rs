@@ -2,8 +2,7 @@
 //!
 //! One question a heartbeat interval to each such store stands for the heartbeats of all the ranges shared with it. Who has
 //! to act is looked at again and again, from what replicas rely on and what is known of the stores now: so neither a
-//! message that came late nor one that was lost leaves a replica asleep under a leader that is gone. When a store is lost
-//! that leads thousands, its heirs are roused a number at a time.
+//! message that came late nor one that was lost leaves a replica asleep under a leader that is gone ([`rouse`]).
 
 use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
@@ -20,13 +19,8 @@ use holdfast_common::raft::log::LogEngine;
 
 use super::excuses::Excuses;
 use super::liveness::Contact;
-use super::{judge, support};
+use super::{rouse, support};
 use crate::host::Host;
-use crate::metrics::Cause;
-use crate::replica::Replica;
-
-/// Most replicas roused in one look: elections cost both sides work.
-const MAX_ROUSED: usize = 128;
 
 /// Time between two looks at all replicas while nothing happens.
 const CALM: Duration = Duration::from_secs(1);
@@ -65,13 +59,14 @@ pub(super) async fn run(host: &Arc<Host>) {
             send_at_once(host, &known, &present);
             known = present;
             // What sleepers report of their followers has changed with it.
-            host.site.changed.notify_one();
+            host.site.news.of_all();
             rounds.alert(now);
         }
+        dormitory.crowd.look(now);
         if dormitory.crowd.is_there() {
             rounds.alert(now);
         }
-        if rounds.are_due(now) && look(host, now) > 0 {
+        if rounds.are_due(now) && rouse::in_turn(host, now) > 0 {
             rounds.alert(now);
         }
     }
@@ -162,73 +157,6 @@ fn ask(host: &Arc<Host>, store: StoreId, now: Instant) {
             host.site.dormitory.liveness.heard(store, incarnation, now);
         }
     });
-}
-
-/// Rouses who has to be; how many. Of many, the first heirs come first.
-fn look(host: &Host, now: Instant) -> usize {
-    let replicas = host.replicas();
-    replicas.iter().for_each(|replica| replica.mind_restraint(now));
-    let mut due: Vec<_> = replicas
-        .iter()
-        .filter_map(|replica| due(host, replica, now))
-        .collect();
-    let is_awake_leader = |replica: &&Arc<Replica>| !replica.is_still() && replica.leads();
-    let leaders = replicas.iter().filter(is_awake_leader).count();
-    let mut room = 0..host.site.dormitory.crowd.room(leaders);
-    due.retain(|due| !due.can_wait || room.next().is_some());
-    due.sort_by_key(|due| (due.can_wait, due.rank));
-    due.truncate(MAX_ROUSED);
-    for Due { replica, cause, .. } in &due {
-        cause.iter().for_each(|cause| replica.wake(*cause));
-        if matches!(cause, None | Some(Cause::LeaderLost)) && host.may_stand(replica) {
-            replica.stand();
-        }
-    }
-    due.len()
-}
-
-/// A replica that has to be roused.
-struct Due {
-    rank: u32,
-    replica: Arc<Replica>,
-    /// Why a sleeper wakes; nothing for one that is awake, and shall stand for election.
-    cause: Option<Cause>,
-    /// Whether its range serves meanwhile: it leads, and a store is back.
-    can_wait: bool,
-}
-
-/// Whether `replica` has to be roused; and which stores it wants to know about.
-fn due(host: &Host, replica: &Arc<Replica>, now: Instant) -> Option<Due> {
-    let dormitory = &host.site.dormitory;
-    let contact = |store| dormitory.liveness.contact(store, now);
-    let Some(bed) = replica.bed() else {
-        for store in replica.fellow_stores() {
-            dormitory.liveness.want(store, now);
-        }
-        let (store, rank) = replica.follows()?;
-        let bereft = dormitory.liveness.bereft(store, replica.leader_since(), now);
-        let stands = judge::stands(bereft, rank, dormitory.heartbeat) && host.may_stand(replica);
-        return stands.then(|| Due {
-            rank,
-            replica: replica.clone(),
-            cause: None,
-            can_wait: false,
-        });
-    };
-    let relies_on = bed.relies_on.iter().map(|(store, _)| *store);
-    relies_on
-        .chain(bed.left.iter().copied())
-        .for_each(|store| dormitory.liveness.want(store, now));
-    if let Some(smaller) = judge::without_lost(&bed, contact) {
-        replica.lie_on(smaller, &bed);
-    }
-    let cause = judge::wakes(&bed, contact, dormitory.heartbeat)?;
-    Some(Due {
-        rank: bed.rank,
-        replica: replica.clone(),
-        cause: Some(cause),
-        can_wait: bed.leads,
-    })
 }
 
 #[cfg(test)]

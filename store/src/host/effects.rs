@@ -138,7 +138,7 @@ impl RangeHost for Effects {
         if let Some(host) = self.host.upgrade() {
             // If a snapshot was being let in, it is installed now.
             host.site.ranges.release(range);
-            host.site.changed.notify_one();
+            host.site.news.of(range);
             host.look_at_merge(range);
             host.keep_elsewhere(range);
         }

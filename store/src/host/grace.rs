@@ -55,7 +55,7 @@ impl Host {
     }
 
     /// Whether a replica may take part in elections: not if it may have promised something that it does not remember.
-    pub(crate) fn may_stand(&self, replica: &Replica) -> bool {
+    pub(super) fn may_stand(&self, replica: &Replica) -> bool {
         !replica.is_bound(clock::now())
     }
 

@@ -252,7 +252,7 @@ impl Host {
         // Nobody else waits for the turn: the map and this hold it.
         self.turns
             .remove_if(&range, |_, turn| Arc::strong_count(turn) <= 2);
-        self.site.changed.notify_one();
+        self.site.news.of_all();
         Ok(())
     }
 
@@ -350,7 +350,7 @@ impl Host {
         self.free_in_time(replica, bound_until);
         self.replicas.join(replica.clone());
         self.born.notify_waiters();
-        self.site.changed.notify_one();
+        self.site.news.of(replica.range);
     }
 
     /// Stops a replica whose turn is held. When this returns, its state machine writes no more. Its rows are still there, and nobody else's may come
@@ -359,7 +359,7 @@ impl Host {
         self.replicas.leave(replica);
         replica.stop().await;
         self.site.ranges.release(replica.range);
-        self.site.changed.notify_one();
+        self.site.news.of_all();
     }
 
     fn log_failed(&self, error: &holdfast_common::raft::log::Error) -> StepError {

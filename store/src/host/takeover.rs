@@ -76,7 +76,7 @@ impl Host {
                 .raise(format!("burying replica {replica} of range {range}: {error}"));
         }
         drop(turn);
-        self.site.changed.notify_one();
+        self.site.news.of_all();
     }
 
     /// What replicas here hold, but for `me`, that is to go when a snapshot of `me` is installed: their ranges were merged away, and nobody

@@ -1,7 +1,7 @@
 //! One replica of one range: what the host keeps for it beside its Raft group.
 //!
 //! A replica answers three questions for the request paths: what is the range ([`SharedRange`], as applied), may I speak
-//! for it (`standing`, `confirm`), and who may instead (`not_leader`). [`writes`] is the way of writes into the log, `read`
+//! for it (`standing`, `confirm`), and who may instead ([`reception`]). [`writes`] is the way of writes into the log, `read`
 //! that of reads around it.
 
 pub(crate) mod admission;
@@ -12,6 +12,7 @@ pub(crate) mod freshness;
 pub(crate) mod held;
 pub(crate) mod meetings;
 pub(crate) mod queue;
+mod reception;
 mod rest;
 mod restraint;
 pub(crate) mod retention;
@@ -28,8 +29,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use holdfast_common::clock::{self, Instant};
 use holdfast_common::ids::{RangeId, ReplicaId};
-use holdfast_common::key::Span;
-use holdfast_common::proto::kv::{self, LeaderHint, Target};
+use holdfast_common::proto::kv;
 use holdfast_common::raft::network::{Horizon, Hush, Spares};
 use holdfast_common::raft::pledge::Pledge;
 use holdfast_common::raft::types::{Membership, Raft, StoredMembership, TypeConfig};
@@ -45,13 +45,13 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::admission::{Admitted, Refusal};
 use self::fence::Fence;
 use self::freshness::Freshness;
 use self::held::Writes;
 use self::rest::Rest;
 use self::restraint::Restraint;
 use self::retention::Retention;
+use self::succession::Succession;
 use self::support::Supporters;
 use self::writes::stopping;
 use crate::engine;
@@ -62,7 +62,6 @@ use crate::read::index::ReadRounds;
 use crate::read::lease::{self, Lease, Standing, Voting};
 use crate::shared::SharedRange;
 use crate::site::Site;
-use crate::state::Merge;
 
 /// What a leader knows of one other replica of its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,8 +132,7 @@ pub(crate) struct Replica {
     horizon: Horizon,
     pledge: Arc<Pledge>,
     supporters: Supporters,
-    /// When it last came to follow another leader, or the same in another term.
-    leader_since: Mutex<Instant>,
+    succession: Mutex<Succession>,
     /// Ends the replica's own tasks.
     stopped: CancellationToken,
 }
@@ -184,7 +182,7 @@ impl Replica {
             horizon,
             pledge,
             supporters: Supporters::default(),
-            leader_since: Mutex::new(clock::now()),
+            succession: Mutex::new(Succession::begin(clock::now())),
             stopped: CancellationToken::new(),
             site,
         });
@@ -385,91 +383,6 @@ impl Replica {
             .collect()
     }
 
-    /// Where to go instead, with what this replica knows of the range.
-    pub(crate) fn not_leader(&self) -> kv::Error {
-        let Some(descriptor) = self.descriptor() else {
-            return kv::Error::NotReady("the replica waits for its first snapshot".to_owned());
-        };
-        let leader = self
-            .leader()
-            .filter(|leader| *leader != self.id)
-            .and_then(|leader| {
-                let store = descriptor.replica(leader)?.store;
-                Some(LeaderHint {
-                    replica: leader,
-                    store,
-                    address: self.site.addresses.get(store).map(|address| address.to_string()),
-                })
-            });
-        kv::Error::NotLeader {
-            leader,
-            descriptor: Box::new((*descriptor).clone()),
-        }
-    }
-
-    /// Checks that `key` may be read or written here now.
-    pub(crate) fn admit_key(&self, target: Target, key: &[u8]) -> Result<Admitted, kv::Error> {
-        // Before the bounds are looked at: when it is lowered, they have changed.
-        let is_hidden = self.fence.hides(key, || self.applied_term());
-        let admitted = {
-            let view = self.shared.read();
-            let Some(descriptor) = &view.descriptor else {
-                return Err(kv::Error::NoSuchRange);
-            };
-            // Bounds that are stale are refused as such, whatever the range is in the middle of.
-            if view.merge != Merge::No
-                && target.bounds == descriptor.epoch.bounds
-                && !failpoint::merge_fence_is_ignored()
-            {
-                return Err(being_merged());
-            }
-            let admitted = Admitted {
-                last_revision_ms: view.last_revision.millis(),
-                locks: view.is_locked.then(|| view.locks.clone()),
-                is_marked: view.is_marked,
-            };
-            if failpoint::bounds_are_unchecked() {
-                return Ok(admitted);
-            }
-            admission::key(descriptor, target, key).map(|()| admitted)
-        };
-        match admitted {
-            Ok(_) if is_hidden => Err(self.refused(Refusal::Splitting, key)),
-            Ok(admitted) => Ok(admitted),
-            Err(refusal) => Err(self.refused(refusal, key)),
-        }
-    }
-
-    /// Checks that `span` may be scanned here now. With it comes the time of the last write.
-    pub(crate) fn admit_span(&self, target: Target, span: &Span) -> Result<u64, kv::Error> {
-        let is_cut = self.fence.cuts(span, || self.applied_term());
-        let admitted = {
-            let view = self.shared.read();
-            let Some(descriptor) = &view.descriptor else {
-                return Err(kv::Error::NoSuchRange);
-            };
-            if view.merge != Merge::No && !failpoint::merge_fence_is_ignored() {
-                return Err(being_merged());
-            }
-            admission::span(descriptor, target, span).map(|()| view.last_revision.millis())
-        };
-        match admitted {
-            Ok(_) if is_cut => Err(self.refused(Refusal::Splitting, span.start())),
-            Ok(last_revision_ms) => Ok(last_revision_ms),
-            Err(refusal) => Err(self.refused(refusal, span.start())),
-        }
-    }
-
-    fn refused(&self, refusal: Refusal, key: &[u8]) -> kv::Error {
-        match refusal {
-            Refusal::StaleEpoch => kv::Error::StaleEpoch {
-                current: self.site.ranges.around(self.range, key),
-            },
-            Refusal::OutOfRange => kv::Error::Invalid("outside the range whose bounds it names".to_owned()),
-            Refusal::Splitting => kv::Error::NotReady("the range is being split".to_owned()),
-        }
-    }
-
     /// The engine can't be trusted any more: ends the process.
     pub(crate) fn engine_failed(&self, error: impl Into<engine::Error>) -> kv::Error {
         let error = self.site.engine.distrust(error.into());
@@ -478,10 +391,6 @@ impl Replica {
             .raise(format!("reading range {}: {error}", self.range));
         kv::Error::NotReady("the store has failed".to_owned())
     }
-}
-
-fn being_merged() -> kv::Error {
-    kv::Error::NotReady("the range is being merged".to_owned())
 }
 
 fn voting(membership: &Membership, me: ReplicaId) -> Voting {

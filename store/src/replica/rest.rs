@@ -106,12 +106,6 @@ impl State {
         let pause = Duration::from_secs(1 << self.refusals.min(6)).min(LONGEST_PAUSE);
         self.pause = (now, clock::jittered(pause));
     }
-
-    /// Whether a follower was read from within `time`.
-    fn was_read_within(&self, time: Duration, now: Instant) -> bool {
-        let asked = self.asked.is_some_and(|asked| now - asked < time);
-        asked || self.activity.was_read_within(time, now)
-    }
 }
 
 impl Replica {
@@ -319,7 +313,7 @@ impl Replica {
             dormitory.liveness.heard(store, incarnation, now);
         }
         // Who reads from a follower wants it to hear from its leader.
-        let was_read = self.rest.state.lock().was_read_within(after / 2, now);
+        let was_read = self.rest.state.lock().activity.was_read_within(after / 2, now);
         let agrees = || judge::agrees(&self.following(store, now), bedtime, incarnation);
         if was_read || !agrees() {
             return false;
@@ -383,7 +377,10 @@ impl Replica {
         match self.bed() {
             None => {}
             Some(bed) if bed.leads => self.wake(Cause::Read),
-            Some(bed) => self.ask_leader_to_wake(&bed),
+            Some(bed) => {
+                self.rest.state.lock().activity.note_read(clock::now());
+                self.ask_leader_to_wake(&bed);
+            }
         }
     }
 

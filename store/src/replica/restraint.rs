@@ -57,6 +57,10 @@ impl Replica {
         if !dormitory.crowd.is_there() {
             return false;
         }
+        // Nothing changes for it until it wakes, and there may be thousands.
+        if state.holds_back && self.is_still() {
+            return true;
+        }
         let Some(store) = self.leading_store().filter(|store| *store != self.site.store) else {
             return false;
         };

@@ -21,6 +21,35 @@ use super::Replica;
 use crate::hibernate::liveness::Contact;
 use crate::hibernate::{self, judge};
 
+/// What a follower remembers of its time under one leader.
+#[derive(Debug)]
+pub(super) struct Succession {
+    /// When it came to follow that one, in this term.
+    since: Instant,
+    /// When it may next be roused for a client, once one has asked for a leader that is lost.
+    called_on: Option<Instant>,
+}
+
+impl Succession {
+    /// Under a new leader.
+    pub(super) fn begin(since: Instant) -> Self {
+        Self {
+            since,
+            called_on: None,
+        }
+    }
+
+    /// A client asks for the leader, who is lost: whether this heir is roused for that. Clients ask one replica after the other, so its rank counts
+    /// from the first question; and they ask again and again, while an election takes its time.
+    fn is_called_on(&mut self, rank: u32, stagger: Duration, now: Instant) -> bool {
+        let is_due = now >= *self.called_on.get_or_insert(now + stagger * rank);
+        if is_due {
+            self.called_on = Some(now + stagger);
+        }
+        is_due
+    }
+}
+
 impl Replica {
     /// The store of the leader that it follows, and its place among the heirs; nothing for who leads or follows nobody.
     pub(crate) fn follows(&self) -> Option<(StoreId, u32)> {
@@ -30,12 +59,18 @@ impl Replica {
 
     /// Since when it follows the leader that it follows.
     pub(crate) fn leader_since(&self) -> Instant {
-        *self.leader_since.lock()
+        self.succession.lock().since
     }
 
     /// It came to follow another leader, or the same in another term.
     pub(super) fn note_leader(&self) {
-        *self.leader_since.lock() = clock::now();
+        *self.succession.lock() = Succession::begin(clock::now());
+    }
+
+    /// See [`Succession::is_called_on`].
+    pub(crate) fn is_called_on(&self, rank: u32, now: Instant) -> bool {
+        let stagger = self.site.dormitory.heartbeat;
+        self.succession.lock().is_called_on(rank, stagger, now)
     }
 
     /// Whether another replica's store was, as far as is known, started so lately that it does not vote yet.
@@ -146,5 +181,23 @@ impl Replica {
         let raft = self.raft.clone();
         // A group that has just ended needs no leader.
         tokio::spawn(async move { raft.trigger().elect(true).await.ok() });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_call_on_the_first_heir_at_once_on_the_next_later_and_on_neither_all_the_time() {
+        let (begin, ms) = (clock::now(), Duration::from_millis);
+        let called_on = |rank| {
+            let mut heir = Succession::begin(begin);
+            let questions = [1_000, 1_010, 1_149, 1_150, 1_160, 1_300].into_iter();
+            let heeded = questions.filter(|at| heir.is_called_on(rank, ms(150), begin + ms(*at)));
+            heeded.collect::<Vec<_>>()
+        };
+        assert_eq!(called_on(0), [1_000, 1_150, 1_300]);
+        assert_eq!(called_on(1), [1_150, 1_300]);
     }
 }

@@ -42,7 +42,7 @@ pub(super) async fn run(replica: Arc<Replica>) {
             // Nobody else could hold a lease that it may have granted before a restart.
             replica.allow_elections();
         }
-        replica.site.changed.notify_one();
+        replica.site.news.of(replica.range);
         replica.wake_if_changed();
         replica.resume_merge();
         tokio::select! {

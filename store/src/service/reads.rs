@@ -54,7 +54,7 @@ fn answer_together(reads: Vec<(Arc<Replica>, WaitingRead)>, arrived: Instant) {
                 point::explain(&replica, &request, 0, kv::ReadPath::Lease, arrived, reply);
             }
             (Lease::Lapsed, read) => join_round(&replica, read),
-            (Lease::NotLeader, read) => read.refuse(&replica.not_leader()),
+            (Lease::NotLeader, read) => read.refuse(&replica.refer()),
         }
         held |= lease == Lease::Held;
         gets |= is_get && lease == Lease::Held;

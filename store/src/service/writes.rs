@@ -96,7 +96,7 @@ fn leader(host: &Host, target: Target, write: &Write) -> Result<Arc<Replica>, Er
     let replica = replica.ok_or_else(|| missing(host, target, key))?;
     let admitted = replica.admit_key(target, key)?;
     if !replica.serves() {
-        return Err(replica.not_leader());
+        return Err(replica.refer());
     }
     bounds::check(write).map_err(Error::Invalid)?;
     // Without a lease the key may be free by now.

@@ -83,6 +83,7 @@ impl Host {
         match replica.shared.merge() {
             Merge::Frozen { .. } => return merging(),
             Merge::Yielded { .. } if !hands_over && self.is_beside_its_left(&descriptor) => return merging(),
+            _ if hands_over => return Ok(()),
             _ => {}
         }
         let end = descriptor.span.end();
@@ -93,7 +94,6 @@ impl Host {
         let next = self.replicas().iter().find(|other| is_next(other)).cloned();
         match next.map(|next| next.shared.merge()) {
             None | Some(Merge::No) => Ok(()),
-            Some(_) if hands_over => Ok(()),
             Some(_) => merging(),
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 
-use crate::probe::{EachSecond, Seconds};
+use crate::probe::during;
 use crate::steady::start_on;
 use crate::{MINUTE, cluster, cut};
 
@@ -17,12 +17,6 @@ const BEFORE: Duration = Duration::from_secs(15);
 const FAILOVER: Duration = Duration::from_secs(3);
 const AWAY: Duration = Duration::from_secs(45);
 const BACK: Duration = Duration::from_secs(30);
-
-async fn during(length: Duration, done: &Arc<AtomicUsize>) -> Seconds {
-    let writes = EachSecond::watch(done.clone());
-    tokio::time::sleep(length).await;
-    writes.seconds()
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_lacks_much_of_many_ranges_holds_nobody_up() -> anyhow::Result<()> {

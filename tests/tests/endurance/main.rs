@@ -1,10 +1,9 @@
 //! Minutes of load and change on clusters of real processes, with figures: `just endurance`.
 //!
-//! Each test fails when a promise is broken, and prints what it measured. They take too long for every change. The crowd, the overload, the outage,
+//! Each test fails when a promise is broken, and prints what it measured. They take too long for every change. The loiterers, the overload, the outage,
 //! the ingest and fairness last `HOLDFAST_SECONDS` if that is given.
 
 mod comeback;
-mod crowd;
 mod decommission;
 mod failover;
 mod fairness;
@@ -14,6 +13,7 @@ mod hot;
 mod idle;
 mod ingest;
 mod large_move;
+mod loiterers;
 mod memory;
 mod merging;
 mod outage;

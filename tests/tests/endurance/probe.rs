@@ -18,13 +18,23 @@ pub(crate) struct Foreground {
 impl Foreground {
     /// Starts so many clients on keys that begin with `prefix`.
     pub(crate) fn start(client: &Client, prefix: &str, clients: usize) -> Self {
+        let prefix = prefix.to_owned();
+        Self::roaming(client, clients, move |number| format!("{prefix}{number}"))
+    }
+
+    /// Starts so many clients, each of which has `next_key` say for its number where it goes next.
+    pub(crate) fn roaming(
+        client: &Client,
+        clients: usize,
+        next_key: impl Fn(usize) -> String + Clone + Send + 'static,
+    ) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let tasks = (0..clients).map(|number| {
-            let (client, stop, key) = (client.clone(), stop.clone(), format!("{prefix}{number}"));
+            let (client, stop, next_key) = (client.clone(), stop.clone(), next_key.clone());
             tokio::spawn(async move {
                 let mut took = Vec::new();
                 while !stop.load(Ordering::Relaxed) {
-                    let begun = Instant::now();
+                    let (key, begun) = (next_key(number), Instant::now());
                     let answer = client.put(&key, "a small value").await?;
                     ensure!(answer.status < 300, "{key}: {answer:?}");
                     took.push(begun.elapsed());
@@ -81,6 +91,13 @@ impl fmt::Display for Latencies {
             self.per_mille(999)
         )
     }
+}
+
+/// What is `done` in each second of `length`, from now.
+pub(crate) async fn during(length: Duration, done: &Arc<AtomicUsize>) -> Seconds {
+    let watched = EachSecond::watch(done.clone());
+    tokio::time::sleep(length).await;
+    watched.seconds()
 }
 
 /// Counts what is done in each second.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 
-use crate::probe::{EachSecond, Seconds};
+use crate::probe::{Seconds, during};
 use crate::steady::start_on;
 use crate::{MINUTE, cluster, cut};
 
@@ -19,9 +19,8 @@ async fn around(
     event: impl Future<Output = anyhow::Result<()>>,
     done: &Arc<AtomicUsize>,
 ) -> anyhow::Result<Seconds> {
-    let writes = EachSecond::watch(done.clone());
-    let (happened, ()) = tokio::join!(event, tokio::time::sleep(WATCHED));
-    happened.map(|()| writes.seconds())
+    let (writes, happened) = tokio::join!(during(WATCHED, done), event);
+    happened.map(|()| writes)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -32,7 +31,7 @@ async fn thousands_of_ranges_serve_while_their_stores_are_restarted() -> anyhow:
     admin.settled(3, 5 * MINUTE).await?;
     let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     let tasks = start_on(RANGES, 128, &cluster.client(), &stop, &done);
-    let before = around(async { Ok(()) }, &done).await?;
+    let before = during(WATCHED, &done).await;
     println!("writes before: {before}");
 
     let busiest = cluster.store(admin.busiest_store().await?)?.name;

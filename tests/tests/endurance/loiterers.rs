@@ -23,22 +23,26 @@ const LENGTH: Duration = Duration::from_secs(30);
 const MAX_EXTRA_MIB: u64 = 320;
 
 /// Clients that are of no use to anybody. Each comes again when the router has had enough of it.
-struct Crowd {
+struct Loiterers {
     stop: Arc<AtomicBool>,
     turned_away: Arc<AtomicUsize>,
     tasks: JoinSet<()>,
 }
 
-impl Crowd {
+impl Loiterers {
     fn gather(address: &str) -> Self {
-        let mut crowd = Self {
+        let mut loiterers = Self {
             stop: Arc::default(),
             turned_away: Arc::default(),
             tasks: JoinSet::new(),
         };
         for number in 0..IDLE + SLOW + STALLED {
-            let (stop, away, address) = (crowd.stop.clone(), crowd.turned_away.clone(), address.to_owned());
-            crowd.tasks.spawn(async move {
+            let (stop, away, address) = (
+                loiterers.stop.clone(),
+                loiterers.turned_away.clone(),
+                address.to_owned(),
+            );
+            loiterers.tasks.spawn(async move {
                 while !stop.load(Ordering::Relaxed) {
                     // However it ends: closed in an orderly way, reset, or not taken at all.
                     let _ = match number {
@@ -51,7 +55,7 @@ impl Crowd {
                 }
             });
         }
-        crowd
+        loiterers
     }
 
     fn leave(mut self) -> usize {
@@ -73,7 +77,7 @@ async fn idle(address: &str) -> std::io::Result<()> {
 /// Sends a body a byte at a time.
 async fn slow(address: &str) -> std::io::Result<()> {
     let mut socket = TcpStream::connect(address).await?;
-    let head = b"PUT /v1/kv/crowd-slow HTTP/1.1\r\nhost: x\r\ncontent-length: 100000\r\n\r\n";
+    let head = b"PUT /v1/kv/loiterer-slow HTTP/1.1\r\nhost: x\r\ncontent-length: 100000\r\n\r\n";
     for byte in head.iter().chain(std::iter::repeat_n(&b'x', 100_000)) {
         socket.write_all(&[*byte]).await?;
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -84,7 +88,7 @@ async fn slow(address: &str) -> std::io::Result<()> {
 /// Asks for everything, as a stream, and does not read it.
 async fn stalled(address: &str) -> std::io::Result<()> {
     let mut socket = TcpStream::connect(address).await?;
-    let head = b"GET /v1/kv?prefix=crowd-row HTTP/1.1\r\nhost: x\r\naccept: application/x-ndjson\r\n\r\n";
+    let head = b"GET /v1/kv?prefix=loiterer-row HTTP/1.1\r\nhost: x\r\naccept: application/x-ndjson\r\n\r\n";
     socket.write_all(head).await?;
     tokio::time::sleep(Duration::from_secs(3_600)).await;
     Ok(())
@@ -100,7 +104,7 @@ async fn drain(socket: &mut TcpStream) -> std::io::Result<()> {
 async fn fill(client: &Client) -> anyhow::Result<()> {
     for row in 0..400 {
         let answer = client
-            .put(&format!("crowd-row/{row:04}"), vec![b'x'; 64 << 10])
+            .put(&format!("loiterer-row/{row:04}"), vec![b'x'; 64 << 10])
             .await?;
         ensure!(answer.status < 300, "{answer:?}");
     }
@@ -108,7 +112,7 @@ async fn fill(client: &Client) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_crowd_does_not_keep_others_from_working() -> anyhow::Result<()> {
+async fn loiterers_do_not_keep_others_from_working() -> anyhow::Result<()> {
     let cluster = cluster(3).await?;
     let client = cluster.client();
     fill(&client).await?;
@@ -120,12 +124,12 @@ async fn a_crowd_does_not_keep_others_from_working() -> anyhow::Result<()> {
     let alone = work("alone", LENGTH).await?;
     let router = Memory::watch(cluster.member("router-1")?.pid)?;
     let address = client.url().strip_prefix("http://").context("an address")?;
-    let crowd = Crowd::gather(address);
+    let loiterers = Loiterers::gather(address);
     tokio::time::sleep(Duration::from_secs(10)).await;
     let beside = work("beside", length(LENGTH)?).await?;
-    let away = crowd.leave();
+    let away = loiterers.leave();
     let again = work("again", LENGTH).await?;
-    for (when, latencies) in [("alone", &alone), ("in the crowd", &beside), ("again", &again)] {
+    for (when, latencies) in [("alone", &alone), ("beside them", &beside), ("again", &again)] {
         println!("{when}: {latencies}");
     }
     let extra = router.extra() >> 20;
@@ -134,7 +138,7 @@ async fn a_crowd_does_not_keep_others_from_working() -> anyhow::Result<()> {
     );
     ensure!(
         beside.per_mille(990) <= 2 * alone.per_mille(990).max(again.per_mille(990)),
-        "the crowd is felt"
+        "the loiterers are felt"
     );
     ensure!(extra < MAX_EXTRA_MIB, "{extra} MiB");
     cluster.assert_no_errors()
