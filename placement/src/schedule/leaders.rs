@@ -65,6 +65,8 @@ impl Scheduler for BalanceLeaders {
                 ideas.push(preference_idea(range, from, to));
             }
         }
+        led.values_mut()
+            .for_each(|ranges| ranges.sort_unstable_by_key(|range| range.id));
         while ideas.len() < TRANSFERS
             && let Some(idea) = best_transfer(&counts, &burden, &led, &taken, view)
         {
@@ -118,7 +120,9 @@ fn best_transfer(
     let least_gap = (mean / TOLERANCE).max(1);
     let mut order: Vec<(usize, StoreId)> = counts.iter().map(|(store, count)| (*count, *store)).collect();
     order.sort_unstable_by_key(|(count, store)| (std::cmp::Reverse(*count), *store));
-    for (most, from) in order {
+    let floor = order.last()?.0;
+    // Among thousands of ranges the rate of transfers is that of looks, which are the rarer the longer they take: no range is weighed in vain.
+    for (most, from) in order.into_iter().filter(|(most, _)| most - floor > least_gap) {
         let ranges = led.get(&from).into_iter().flatten();
         let choices = ranges
             .filter(|range| !taken.contains(&range.id))
@@ -131,7 +135,8 @@ fn best_transfer(
                 let least = stores.min_by_key(|store| (counts.get(store).copied().unwrap_or(0), *store))?;
                 Some((counts.get(&least).copied().unwrap_or(0), *range, least))
             });
-        let Some((fewest, range, to)) = choices.min_by_key(|(count, range, _)| (*count, range.id)) else {
+        let at_floor = choices.clone().find(|(count, ..)| *count == floor);
+        let Some((fewest, range, to)) = at_floor.or_else(|| choices.min_by_key(|(count, ..)| *count)) else {
             continue;
         };
         if most.saturating_sub(fewest) > least_gap {
