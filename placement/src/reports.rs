@@ -19,11 +19,16 @@ use crate::view::Millis;
 /// Ranges that may have gone before what was remembered of them is forgotten.
 const SPARE_BOUNDS: usize = 256;
 
+/// How soon the next leader says so, when all is well: after a hand-over, or the split that made its range.
+const INTERREGNUM_MS: Millis = 2_000;
+
 /// The last word of every store.
 #[derive(Clone, Debug, Default)]
 pub struct Reports {
     stores: BTreeMap<StoreId, StoreReport>,
     leaders: HashMap<RangeId, Leader>,
+    /// Ranges of which stores tell and that none says to lead, and until when that is no reason to worry.
+    vacant: HashMap<RangeId, Millis>,
     /// The bounds version that a range's leader last reported, and when it was first heard.
     bounds: HashMap<RangeId, (u64, Millis)>,
     /// By range, whom its leader does not hear, and since when.
@@ -145,6 +150,7 @@ impl Reports {
             accepted
                 .leaders
                 .extend(self.elect(range, heartbeat.store, claim).then_some(range));
+            self.note_vacancy(range, heartbeat.full, now);
         }
         for report in &heartbeat.replicas {
             self.note_unheard(report, now);
@@ -197,6 +203,21 @@ impl Reports {
             None => self.leaders.remove(&range),
         };
         known.map(|leader| leader.replica) != now.map(|leader| leader.replica)
+    }
+
+    /// Notes whether nobody leads `range`. What is first heard in a full heartbeat may have been so for long.
+    fn note_vacancy(&mut self, range: RangeId, is_full: bool, now: Millis) {
+        if self.leaders.contains_key(&range) {
+            self.vacant.remove(&range);
+        } else {
+            let until = if is_full { now } else { now + INTERREGNUM_MS };
+            self.vacant.entry(range).or_insert(until);
+        }
+    }
+
+    /// Whether a range has been without a leader for a moment only, as far as reports go: those of two stores do not come in one.
+    pub fn awaits_leader(&self, range: RangeId, now: Millis) -> bool {
+        self.vacant.get(&range).is_some_and(|until| now < *until)
     }
 
     /// Takes a leader's word on whom it hears. A replica that is cut off may believe that it leads, and hears nobody: its word does not count.
@@ -291,6 +312,7 @@ impl Reports {
     /// Forgets what was measured of ranges that are no more.
     pub fn forget_loads(&mut self, exists: impl Fn(RangeId) -> bool) {
         self.unheard.retain(|range, _| exists(*range));
+        self.vacant.retain(|range, _| exists(*range));
         self.loads.retain(exists);
     }
 

@@ -277,14 +277,25 @@ impl<'a> View<'a> {
         self.health_for(range, self.state.wanted_voters()) == RangeHealth::Ok
     }
 
-    /// How a range is that is to have so many voters.
-    fn health_for(&self, range: &Descriptor, wanted: usize) -> RangeHealth {
+    /// Whether nothing can be read or written in a range: it has no majority, or no leader for longer than a change of leaders takes.
+    pub fn is_unserved(&self, range: &Descriptor) -> bool {
+        let (count, down) = self.voters_and_missing(range);
+        let is_led = self.leader(range.id).is_some() || self.reports.awaits_leader(range.id, self.now);
+        !is_led || 2 * down >= count
+    }
+
+    fn voters_and_missing(&self, range: &Descriptor) -> (usize, usize) {
         let voters = range
             .replicas
             .iter()
             .filter(|replica| replica.role == Role::Voter);
-        let count = voters.clone().count();
-        let down = voters.filter(|voter| self.is_missing(range.id, voter)).count();
+        let missing = voters.clone().filter(|voter| self.is_missing(range.id, voter));
+        (voters.count(), missing.count())
+    }
+
+    /// How a range is that is to have so many voters.
+    fn health_for(&self, range: &Descriptor, wanted: usize) -> RangeHealth {
+        let (count, down) = self.voters_and_missing(range);
         // Who led last may believe that it still does: without a majority it is no leader.
         if self.leader(range.id).is_none() || 2 * down >= count {
             RangeHealth::NoLeader
@@ -301,11 +312,8 @@ impl<'a> View<'a> {
 
     /// Whether a range has fewer voters that are there than it was asked to have.
     pub fn is_under_replicated(&self, range: &Descriptor) -> bool {
-        let voters = range
-            .replicas
-            .iter()
-            .filter(|replica| replica.role == Role::Voter);
-        voters.filter(|voter| !self.is_missing(range.id, voter)).count() < self.state.asked_voters()
+        let (count, down) = self.voters_and_missing(range);
+        count - down < self.state.asked_voters()
     }
 }
 

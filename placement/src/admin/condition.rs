@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::check;
 use crate::metrics::store_state;
 use crate::state::Store;
-use crate::view::{Health, RangeHealth, View};
+use crate::view::{Health, View};
 
 /// Stores that a reason names; of more, only the number.
 const MAX_NAMED: usize = 8;
@@ -73,8 +73,9 @@ impl Condition {
         } else if view.state.map.is_empty() {
             reasons.push("there is no range yet: the first store that joins gets it".to_owned());
         }
-        let leaderless = self.ranges.get(RangeHealth::NoLeader.name());
-        if let Some(count) = leaderless {
+        let ranges = view.state.map.iter();
+        let count = ranges.filter(|range| view.is_unserved(range)).count();
+        if count > 0 {
             reasons.push(format!(
                 "ranges without a leader or a majority, in which nothing can be read or written: {count}"
             ));
@@ -170,6 +171,26 @@ mod tests {
         let mut world = World::new(&["a", "b", "c"]);
         world.replicate(&[2, 3]);
         assert_eq!(told(&world), ("ok", Vec::new()));
+    }
+
+    #[test]
+    fn a_leadership_that_changes_hands_is_nothing_critical_unless_nobody_takes_it() {
+        for (is_full, at_first) in [(false, "ok"), (true, "critical")] {
+            let mut world = World::new(&["a", "b", "c"]);
+            world.replicate(&[2, 3]);
+            let store = StoreId(1);
+            let last = world.reports.store(store).unwrap();
+            let mut abdication = world.stores.heartbeat(store, last.incarnation, last.sequence + 1);
+            (abdication.full, abdication.replicas[0].leading) = (is_full, None);
+            world.reports.accept(&abdication, world.now);
+            assert_eq!(told(&world).0, at_first);
+
+            // To hear it again begins no new wait.
+            world.now += 2_000;
+            abdication.sequence += 1;
+            world.reports.accept(&abdication, world.now);
+            assert_eq!(told(&world).0, "critical");
+        }
     }
 
     #[test]
