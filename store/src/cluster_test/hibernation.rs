@@ -10,6 +10,7 @@ use holdfast_common::proto::placement::Step;
 
 use super::split::RIGHT;
 use super::{Cluster, FIRST, Timers, eventually, key};
+use crate::hibernate::liveness::Contact;
 use crate::metrics::Cause;
 use crate::read::lease::{self, Lease};
 use crate::replica::Replica;
@@ -285,11 +286,15 @@ async fn a_stale_read_at_a_sleeping_follower_says_how_stale_and_wakes_the_group(
     cluster.all_asleep(&[1, 2, 3]).await;
     let follower = cluster.others(cluster.await_leader(FIRST).await)[0];
     let (_, target) = cluster.target(&key("a")).unwrap();
-    clock::sleep(Duration::from_millis(700)).await;
     let address = cluster.address(follower);
     let read = || cluster.try_read(&address, target, "a", Consistency::Stale);
-    let first = read().await.unwrap();
-    assert!(first.staleness_ms >= 700, "nobody told it anything: {first:?}");
+    // A leader tells of its last commit in its sleep, which may fall into the first silence.
+    let first = eventually("an answer as stale as the silence was long", || async {
+        cluster.all_asleep(&[1, 2, 3]).await;
+        clock::sleep(Duration::from_millis(700)).await;
+        Some(read().await.unwrap()).filter(|answer| answer.staleness_ms >= 700)
+    })
+    .await;
     eventually("a fresher answer", || async {
         let staleness_ms = read().await.ok()?.staleness_ms;
         (staleness_ms < first.staleness_ms).then_some(())
@@ -330,7 +335,14 @@ async fn a_client_that_asks_for_a_lost_leader_rouses_the_first_heir_ahead_of_the
         .collect();
     heirs.sort_by_key(|heir| heir.bed().unwrap().rank);
     // All stores run on this thread: none answers meanwhile, and no watch looks.
-    std::thread::sleep(2 * heirs[0].site.terms.lease);
+    let is_bereft = |heir: &Arc<Replica>| {
+        let (dormitory, (store, rank)) = (&heir.site.dormitory, heir.follows().unwrap());
+        let contact = dormitory.liveness.contact(store, clock::now());
+        matches!(contact, Contact::Suspected(since) if since >= rank * dormitory.heartbeat)
+    };
+    while !heirs.iter().all(is_bereft) {
+        std::thread::sleep(Duration::from_millis(10));
+    }
     let is_roused = |heir: &Arc<Replica>| {
         heir.refer();
         !heir.is_still()
