@@ -5,7 +5,7 @@
 //!
 //! - leaders sleep as soon as they may, and do not wait for followers to catch up;
 //! - leaders that have to wake for a store that is back do so as others fall asleep;
-//! - followers are patient with a leader whose store lives ([`holds_back`]).
+//! - followers are patient with a silent leader, and campaign only when they are told to ([`holds_back`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -14,9 +14,7 @@ use std::time::Duration;
 use holdfast_common::clock::Instant;
 use parking_lot::Mutex;
 
-use super::liveness::Contact;
-
-/// For how long a follower in a crowd bears the silence of a leader whose store lives. It may lead no more, and nobody else know.
+/// For how long a follower in a crowd bears the silence of a leader. It may lead no more, and nobody else know.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// For how long there is a crowd after too many were last seen awake: until the rest sleep, too. Else just not too many would stay up for their seconds.
@@ -89,20 +87,10 @@ impl Drop for Awake {
     }
 }
 
-/// The leader of a follower, as that knows it.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Followed {
-    /// What is known of its store.
-    pub store: Contact,
-    /// Whether that was started again since it is followed.
-    pub is_reborn: bool,
-    /// For how long the follower has been awake without a word from it.
-    pub silent: Duration,
-}
-
-/// Whether a follower in a crowd does not campaign when its election timeout is over: its leader is late, most likely, and not gone.
-pub(crate) fn holds_back(leader: &Followed) -> bool {
-    !matches!(leader.store, Contact::Suspected(_)) && !leader.is_reborn && leader.silent < PATIENCE
+/// Whether a follower in a crowd does not campaign when its election timeout is over, awake and without a word from its leader for as long as it is
+/// `silent`. That one is late, most likely; and if its store is lost, the heirs are [roused in turn](super::rouse).
+pub(crate) fn holds_back(silent: Duration) -> bool {
+    silent < PATIENCE
 }
 
 #[cfg(test)]
@@ -137,28 +125,5 @@ mod tests {
         let crowd = Crowd::of_more_than(256);
         let room = [0, 200, 256, 3_000].map(|leaders| crowd.room(leaders));
         assert_eq!(room, [256, 56, TRICKLE, TRICKLE]);
-    }
-
-    #[test]
-    fn a_follower_holds_back_for_a_while_unless_its_leaders_store_is_lost() {
-        let late = Followed {
-            store: Contact::Lives(1),
-            is_reborn: false,
-            silent: PATIENCE / 2,
-        };
-        type Change = fn(&mut Followed);
-        let cases: [(bool, Change); 5] = [
-            (true, |_| {}),
-            // This store was just started.
-            (true, |leader| leader.store = Contact::Unknown),
-            (false, |leader| leader.store = Contact::Suspected(Duration::ZERO)),
-            (false, |leader| leader.is_reborn = true),
-            (false, |leader| leader.silent = PATIENCE),
-        ];
-        for (holds, change) in cases {
-            let mut leader = late;
-            change(&mut leader);
-            assert_eq!(holds_back(&leader), holds, "{leader:?}");
-        }
     }
 }

@@ -14,9 +14,6 @@ use parking_lot::Mutex;
 /// How long a store is watched for nobody.
 const UNWANTED: Duration = Duration::from_secs(10);
 
-/// For how long after the leases of a store its former ranges may want another leader: by then openraft's own timers have run out.
-const MOURNING: Duration = Duration::from_secs(2);
-
 /// What is known of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Contact {
@@ -128,17 +125,16 @@ impl Liveness {
     }
 
     /// How long ago the lease of a leader ran out that has been followed on `store` since `led`: it is silent, or was started
-    /// again after that. Nothing if that is long ago.
+    /// again after that.
     pub(crate) fn bereft(&self, store: StoreId, led: Instant, now: Instant) -> Option<Duration> {
-        let since = match self.contact(store, now) {
-            Contact::Suspected(since) => since,
+        match self.contact(store, now) {
+            Contact::Suspected(since) => Some(since),
             Contact::Lives(_) | Contact::Unknown => {
                 let reborn = self.peers.lock().get(&store)?.reborn;
                 let reborn = reborn.filter(|reborn| led < *reborn)?;
-                now.saturating_duration_since(reborn).checked_sub(self.patience)?
+                now.saturating_duration_since(reborn).checked_sub(self.patience)
             }
-        };
-        (since < MOURNING).then_some(since)
+        }
     }
 
     /// Whether `store` was seen to be started again within `time`.
@@ -227,11 +223,6 @@ mod tests {
         liveness.heard(STORE, 7, begin);
         assert_eq!(liveness.bereft(STORE, begin, begin + ms(750)), None);
         assert_eq!(liveness.bereft(STORE, begin, begin + ms(850)), Some(ms(100)));
-        assert_eq!(
-            liveness.bereft(STORE, begin, begin + ms(2_750)),
-            None,
-            "openraft sees to the rest"
-        );
 
         liveness.heard(STORE, 8, begin + ms(1_000));
         assert_eq!(
@@ -248,8 +239,6 @@ mod tests {
             None,
             "it has come to lead since"
         );
-        liveness.heard(STORE, 8, begin + ms(3_700));
-        assert_eq!(liveness.bereft(STORE, begin, begin + ms(3_750)), None, "long ago");
     }
 
     #[test]

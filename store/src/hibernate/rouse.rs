@@ -4,16 +4,25 @@
 //! time, and a range that a client [asks for](for_a_client) does not wait for its turn.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use holdfast_common::clock::{self, Instant};
+use holdfast_common::ids::RangeId;
 
 use super::judge;
 use crate::host::Host;
 use crate::metrics::Cause;
 use crate::replica::Replica;
 
-/// Most replicas roused in one look: elections cost both sides work.
+/// Most replicas roused in one look.
 const MAX_ROUSED: usize = 128;
+
+/// Most of those that have lost their leader. Twice as many elections leave two cores no time for the ones that clients wait for.
+const MAX_HEIRS: usize = 64;
+
+/// For how long after the leases of a store its former ranges may want another leader: by then openraft's own timers have run out. In a crowd they
+/// are held back.
+const MOURNING: Duration = Duration::from_secs(2);
 
 /// Why a replica has to be roused.
 #[derive(Clone, Copy)]
@@ -25,7 +34,20 @@ struct Due {
     can_wait: bool,
 }
 
-/// Rouses who has to be; how many. Of many, the first heirs come first.
+impl Due {
+    /// Its place in the line. Who has `stood` in vain, for want of a majority perhaps, keeps nobody from a first try. Second heirs begin at the
+    /// other end of the ranges than the first do on their store, or the two would stand for the same ones at the same time.
+    fn place(self, range: RangeId, stood: u32) -> impl Ord + use<> {
+        let from_its_end = if self.rank.is_multiple_of(2) {
+            range.0
+        } else {
+            !range.0
+        };
+        (self.can_wait, stood, self.rank, from_its_end)
+    }
+}
+
+/// Rouses who has to be; how many.
 pub(super) fn in_turn(host: &Host, now: Instant) -> usize {
     let replicas = host.replicas();
     replicas.iter().for_each(|replica| replica.mind_restraint(now));
@@ -36,8 +58,9 @@ pub(super) fn in_turn(host: &Host, now: Instant) -> usize {
     let is_awake_leader = |replica: &&Arc<Replica>| !replica.is_still() && replica.leads();
     let leaders = replicas.iter().filter(is_awake_leader).count();
     let mut room = 0..host.site.dormitory.crowd.room(leaders);
-    due.retain(|(_, due)| !due.can_wait || room.next().is_some());
-    due.sort_by_key(|(_, due)| (due.can_wait, due.rank));
+    let mut heirs = 0..MAX_HEIRS;
+    due.sort_by_cached_key(|(replica, due)| due.place(replica.range, replica.times_stood()));
+    due.retain(|(_, due)| if due.can_wait { &mut room } else { &mut heirs }.next().is_some());
     due.truncate(MAX_ROUSED);
     due.iter().for_each(|(replica, due)| rouse(replica, *due, now));
     due.len()
@@ -70,6 +93,7 @@ fn due(replica: &Replica, now: Instant) -> Option<Due> {
         }
         let (store, rank) = replica.follows()?;
         let bereft = dormitory.liveness.bereft(store, replica.leader_since(), now);
+        let bereft = bereft.filter(|since| *since < MOURNING || dormitory.crowd.is_there());
         let stands = judge::stands(bereft, rank, dormitory.heartbeat) && !replica.is_bound(now);
         return stands.then_some(Due {
             rank,
@@ -90,4 +114,23 @@ fn due(replica: &Replica, now: Instant) -> Option<Due> {
         cause: Some(cause),
         can_wait: bed.leads,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_tries_come_first_and_the_two_heirs_of_ranges_begin_at_different_ends() {
+        let in_line = [(1, 0, 0), (2, 0, 0), (2, 1, 0), (1, 1, 0), (0, 0, 1)];
+        let places = in_line.map(|(range, rank, stood)| {
+            let heir = Due {
+                rank,
+                cause: None,
+                can_wait: false,
+            };
+            heir.place(RangeId(range), stood)
+        });
+        assert!(places.is_sorted_by(|one, next| one < next));
+    }
 }

@@ -9,7 +9,7 @@ use holdfast_common::clock::{self, Instant};
 use parking_lot::Mutex;
 
 use super::Replica;
-use crate::hibernate::crowd::{self, Followed};
+use crate::hibernate::crowd;
 
 /// See the module.
 #[derive(Default)]
@@ -53,27 +53,21 @@ impl Replica {
     }
 
     fn holds_back(&self, state: &mut State, now: Instant) -> bool {
-        let dormitory = &self.site.dormitory;
-        if !dormitory.crowd.is_there() {
+        if !self.site.dormitory.crowd.is_there() {
             return false;
         }
         // Nothing changes for it until it wakes, and there may be thousands.
         if state.holds_back && self.is_still() {
             return true;
         }
-        let Some(store) = self.leading_store().filter(|store| *store != self.site.store) else {
+        if self.leading_store().is_none_or(|store| store == self.site.store) {
             return false;
-        };
+        }
         if self.restraint.heard.swap(false, Ordering::Relaxed) || self.is_still() {
             state.content = Some(now);
         }
         let up = self.up_for(now);
         let since = |content| now.saturating_duration_since(content).min(up);
-        let followed_for = now.saturating_duration_since(self.leader_since());
-        crowd::holds_back(&Followed {
-            store: dormitory.liveness.contact(store, now),
-            is_reborn: dormitory.liveness.was_reborn_within(store, followed_for, now),
-            silent: state.content.map_or(up, since),
-        })
+        crowd::holds_back(state.content.map_or(up, since))
     }
 }

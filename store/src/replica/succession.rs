@@ -28,6 +28,8 @@ pub(super) struct Succession {
     since: Instant,
     /// When it may next be roused for a client, once one has asked for a leader that is lost.
     called_on: Option<Instant>,
+    /// How often it has stood to succeed that one.
+    stood: u32,
 }
 
 impl Succession {
@@ -36,6 +38,7 @@ impl Succession {
         Self {
             since,
             called_on: None,
+            stood: 0,
         }
     }
 
@@ -65,6 +68,11 @@ impl Replica {
     /// It came to follow another leader, or the same in another term.
     pub(super) fn note_leader(&self) {
         *self.succession.lock() = Succession::begin(clock::now());
+    }
+
+    /// How often it has [stood](Self::stand) since it came to follow its leader.
+    pub(crate) fn times_stood(&self) -> u32 {
+        self.succession.lock().stood
     }
 
     /// See [`Succession::is_called_on`].
@@ -178,6 +186,9 @@ impl Replica {
     /// Stands for election, if a majority would have it. Asked again, it asks them again.
     pub(crate) fn stand(&self) {
         tracing::debug!(range = %self.range, replica = %self.id, "the leader's store is lost: it stands for election");
+        let mut succession = self.succession.lock();
+        succession.stood = succession.stood.saturating_add(1);
+        drop(succession);
         let raft = self.raft.clone();
         // A group that has just ended needs no leader.
         tokio::spawn(async move { raft.trigger().elect(true).await.ok() });
