@@ -17,7 +17,8 @@ use holdfast_common::revision::Revision;
 
 use crate::directory::Missing;
 
-/// Attempts that may follow each other without a pause, as long as each brings news of where to go.
+/// Attempts that may follow each other without a pause, as long as each brings news of where to go. So who waits for an election pauses
+/// between rounds over all replicas, and not before each.
 const PROMPT_ATTEMPTS: u32 = 8;
 
 /// Attempts that meet a busy range before the client is told to come back later.
@@ -218,6 +219,8 @@ impl From<&net::Error> for Failure {
 pub(crate) struct Standing {
     /// Attempts made, the failed one included: 1 or more.
     pub attempts: u32,
+    /// Those of them that were made since the last pause.
+    pub in_a_row: u32,
     /// Those of them that met a range with too much to do, which is something else than to wait for a leader or a lock.
     pub busy: u32,
     /// Time left until the client's deadline.
@@ -287,6 +290,7 @@ pub(crate) fn decide(failure: Failure, standing: Standing) -> Decision {
     use Failure as F;
     let Standing {
         attempts,
+        in_a_row,
         busy,
         left,
         may_be_applied,
@@ -299,7 +303,7 @@ pub(crate) fn decide(failure: Failure, standing: Standing) -> Decision {
         LONGEST_PAUSE
     };
     let pause = pause_before(attempts).min(longest);
-    let promptly = if news && attempts <= PROMPT_ATTEMPTS {
+    let promptly = if news && in_a_row <= PROMPT_ATTEMPTS {
         Duration::ZERO
     } else {
         pause

@@ -40,6 +40,7 @@ fn retry(after_ms: u64, refresh: Refresh) -> Decision {
 fn standing(attempts: u32) -> Standing {
     Standing {
         attempts,
+        in_a_row: attempts,
         busy: attempts,
         left: ms(10_000),
         may_be_applied: false,
@@ -284,6 +285,20 @@ fn news_is_acted_on_at_once_but_not_for_ever() {
             "a pair of stores that send a request to and fro is not followed for ever"
         );
     }
+}
+
+#[test]
+fn who_has_waited_for_long_pauses_between_rounds_and_not_before_each_replica() {
+    let after = |in_a_row, news| {
+        let waited = Standing {
+            in_a_row,
+            news,
+            ..standing(30)
+        };
+        decide(Failure::NotLeader, waited)
+    };
+    let round = [after(1, true), after(2, true), after(3, false)];
+    assert_eq!(round, [0, 0, 128].map(|pause| retry(pause, Refresh::Route)));
 }
 
 #[test]

@@ -275,6 +275,7 @@ impl Sender {
     ) -> Result<(Duration, Refresh), Failed> {
         let news = self.look_again(operation, asked, failure, course);
         course.attempts += 1;
+        course.in_a_row += 1;
         course.unanswered += u32::from(failure == Failure::NoAnswerInTime);
         course.busy += u32::from(matches!(failure, Failure::Busy { .. } | Failure::Congested));
         course.may_be_applied |= O::WRITES && failure.may_have_applied();
@@ -291,6 +292,7 @@ impl Sender {
         };
         let standing = Standing {
             attempts: course.attempts,
+            in_a_row: course.in_a_row,
             busy: course.busy,
             left,
             may_be_applied: course.may_be_applied,
@@ -301,6 +303,9 @@ impl Sender {
             Decision::Fail(code) => Err(failed(code)),
             Decision::Retry { after, refresh } => {
                 self.metrics.retried(failure);
+                if !after.is_zero() {
+                    course.in_a_row = 0;
+                }
                 Ok((after, refresh))
             }
         }
@@ -453,6 +458,8 @@ impl Sender {
 #[derive(Debug, Default)]
 pub(crate) struct Course {
     attempts: u32,
+    /// Attempts since the last pause.
+    in_a_row: u32,
     /// Attempts that got no answer in time.
     unanswered: u32,
     /// Attempts that met a range with too much to do.
