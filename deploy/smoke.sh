@@ -22,7 +22,7 @@ placement=(--placement "http://127.0.0.1:$((base + 10))")
 "$holdfast" kv import "${router[@]}" data/unicode.tsv.gz
 "$holdfast" range split "${placement[@]}" --at U+00A000
 [ "$("$holdfast" kv export "${router[@]}" --format tsv --prefix U+ - | wc -l)" = 34924 ]
-# Who leads the new range may have to be heard of: until then the cluster counts as critical.
+# Who leads the new range may have to be heard of: if that takes seconds, the cluster counts as critical meanwhile.
 until "$holdfast" status "${placement[@]}"; do
     [ $SECONDS -lt 180 ]
     sleep 0.2

@@ -53,8 +53,8 @@ pub struct Config {
     /// How long a leader must have led undisturbed before the replicas of its range stop their timers, milliseconds, and work on
     /// without; 0 for never.
     pub hibernate_after_ms: u64,
-    /// While more replicas than this are awake on the store, they sleep as soon as they can, and followers bear with a late leader whose store
-    /// lives: the timers of thousands would leave no time for anything else.
+    /// While more replicas than this are awake on the store, they sleep as soon as they can, and followers bear with a late leader: the
+    /// timers of thousands would leave no time for anything else.
     pub hibernate_crowd: usize,
     /// When what the store has on disk is damaged, set it aside in the data directory (`quarantine-<time>`) and join as a new store,
     /// provided that the placement driver finds that every range can do without it.

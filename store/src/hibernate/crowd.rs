@@ -5,7 +5,7 @@
 //!
 //! - leaders sleep as soon as they may, and do not wait for followers to catch up;
 //! - leaders that have to wake for a store that is back do so as others fall asleep;
-//! - followers are patient with a silent leader, and campaign only when they are told to ([`holds_back`]).
+//! - followers are patient with a silent leader: for seconds they campaign only when they are told to ([`holds_back`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -118,6 +118,12 @@ mod tests {
         assert!(crowd.is_there());
         crowd.look(begin + LINGERS);
         assert!(!crowd.is_there());
+    }
+
+    #[test]
+    fn a_follower_holds_back_for_a_while() {
+        assert!(holds_back(PATIENCE / 2));
+        assert!(!holds_back(PATIENCE));
     }
 
     #[test]

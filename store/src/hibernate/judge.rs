@@ -11,6 +11,9 @@ use holdfast_common::proto::raft::{LogId, Vote};
 use super::liveness::Contact;
 use crate::metrics::Cause;
 
+/// For how long after the leases of a store its former ranges may want another leader: by then openraft's own timers have run out.
+const MOURNING: Duration = Duration::from_secs(2);
+
 /// Another replica of a group, as the leader sees it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Member {
@@ -178,6 +181,12 @@ pub(crate) fn without_lost(bed: &Bed, contact: impl Fn(StoreId) -> Contact) -> O
         left,
         ..bed.clone()
     })
+}
+
+/// Whether a follower that is awake is still seen to, whose leader's store has been lost for so long beyond the lease. In a crowd nobody else does:
+/// its timer is [held back](super::crowd::holds_back).
+pub(crate) fn mourns(bereft: Duration, is_in_crowd: bool) -> bool {
+    bereft < MOURNING || is_in_crowd
 }
 
 /// Whether a follower that is awake stands for election now, whose leader's store has been lost for so long beyond the lease.

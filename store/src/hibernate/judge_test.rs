@@ -234,6 +234,14 @@ fn heirs_that_are_awake_stand_one_after_the_other() {
 }
 
 #[test]
+fn a_leader_that_was_lost_long_ago_is_left_to_the_timers_but_in_a_crowd() {
+    let ms = Duration::from_millis;
+    assert!(mourns(ms(1_999), false));
+    assert!(!mourns(ms(2_000), false), "openraft sees to the rest");
+    assert!(mourns(ms(60_000), true));
+}
+
+#[test]
 fn heirs_have_different_ranks_and_take_turns() {
     let voters = [ReplicaId(11), ReplicaId(12), ReplicaId(13)];
     let ranks = |range| [11, 13].map(|me| rank(RangeId(range), ReplicaId(me), ReplicaId(12), &voters));

@@ -4,7 +4,6 @@
 //! time, and a range that a client [asks for](for_a_client) does not wait for its turn.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use holdfast_common::clock::{self, Instant};
 use holdfast_common::ids::RangeId;
@@ -17,12 +16,8 @@ use crate::replica::Replica;
 /// Most replicas roused in one look.
 const MAX_ROUSED: usize = 128;
 
-/// Most of those that have lost their leader. Twice as many elections leave two cores no time for the ones that clients wait for.
+/// Most of those that have lost their leader. The elections that clients wait for come on top, and need time, too.
 const MAX_HEIRS: usize = 64;
-
-/// For how long after the leases of a store its former ranges may want another leader: by then openraft's own timers have run out. In a crowd they
-/// are held back.
-const MOURNING: Duration = Duration::from_secs(2);
 
 /// Why a replica has to be roused.
 #[derive(Clone, Copy)]
@@ -60,7 +55,10 @@ pub(super) fn in_turn(host: &Host, now: Instant) -> usize {
     let mut room = 0..host.site.dormitory.crowd.room(leaders);
     let mut heirs = 0..MAX_HEIRS;
     due.sort_by_cached_key(|(replica, due)| due.place(replica.range, replica.times_stood()));
-    due.retain(|(_, due)| if due.can_wait { &mut room } else { &mut heirs }.next().is_some());
+    due.retain(|(_, due)| match due.can_wait {
+        true => room.next().is_some(),
+        false => heirs.next().is_some(),
+    });
     due.truncate(MAX_ROUSED);
     due.iter().for_each(|(replica, due)| rouse(replica, *due, now));
     due.len()
@@ -93,7 +91,7 @@ fn due(replica: &Replica, now: Instant) -> Option<Due> {
         }
         let (store, rank) = replica.follows()?;
         let bereft = dormitory.liveness.bereft(store, replica.leader_since(), now);
-        let bereft = bereft.filter(|since| *since < MOURNING || dormitory.crowd.is_there());
+        let bereft = bereft.filter(|since| judge::mourns(*since, dormitory.crowd.is_there()));
         let stands = judge::stands(bereft, rank, dormitory.heartbeat) && !replica.is_bound(now);
         return stands.then_some(Due {
             rank,
