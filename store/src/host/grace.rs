@@ -54,11 +54,6 @@ impl Host {
         (!self.is_fresh(range, replica)).then(|| clock::now() + self.site.terms.grace())
     }
 
-    /// Whether a replica may take part in elections: not if it may have promised something that it does not remember.
-    pub(super) fn may_stand(&self, replica: &Replica) -> bool {
-        !replica.is_bound(clock::now())
-    }
-
     /// Lets a replica that was just started take part in elections, as soon as it may. What the process began with is seen to together.
     pub(super) fn free_in_time(&self, replica: &Arc<Replica>, bound_until: Option<Instant>) {
         match bound_until {
@@ -69,7 +64,7 @@ impl Host {
                     replica.allow_elections();
                 });
             }
-            _ if self.may_stand(replica) => replica.allow_elections(),
+            _ if !replica.is_bound(clock::now()) => replica.allow_elections(),
             _ => {}
         }
     }
@@ -78,7 +73,7 @@ impl Host {
     pub(crate) async fn end_grace(self: Arc<Self>) {
         clock::sleep_until(self.grace_ends).await;
         for replica in self.replicas().iter() {
-            if self.may_stand(replica) {
+            if !replica.is_bound(clock::now()) {
                 replica.allow_elections();
             }
         }

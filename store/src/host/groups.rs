@@ -35,7 +35,7 @@ impl Groups<RangeMachine> for Host {
             return false;
         }
         let running = self.replicas.get(&range).filter(|running| running.id == replica);
-        running.is_some_and(|running| self.may_stand(&running) && running.is_free_to_vote(given_up))
+        running.is_some_and(|running| !running.is_bound(clock::now()) && running.is_free_to_vote(given_up))
     }
 
     fn births(&self, range: RangeId, replica: ReplicaId) -> Option<Arc<Notify>> {

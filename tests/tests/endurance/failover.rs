@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use holdfast_tests::Writers;
 
 use crate::probe::Foreground;
-use crate::{MINUTE, cluster, cut, prefixes};
+use crate::{MINUTE, cluster, cut, prefixes, start};
 
 const RANGES: usize = 12;
 const MANY_RANGES: usize = 3_000;
@@ -81,7 +81,8 @@ async fn among_thousands_of_ranges_nobody_waits_for_two_seconds_after_a_kill() -
         let longest = took.per_mille(1_000);
         println!("trial {trial}, {victim}: {took}, {longest:.2?} at most");
         slowest.push(longest);
-        cluster.start_member(&victim).await?;
+        // That takes seconds, and until then the next kill would leave no majority.
+        start(&cluster, &victim).await?;
         admin.settled(3, MINUTE).await?;
     }
     slowest.sort_unstable();

@@ -25,7 +25,7 @@ mod scan;
 mod slow_disk;
 mod steady;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use holdfast_tests::{Admin, Cluster, Options};
@@ -71,6 +71,26 @@ async fn started(options: Options) -> anyhow::Result<Cluster> {
         .settled(usize::from(stores.min(3)), MINUTE)
         .await?;
     Ok(cluster)
+}
+
+/// Starts a store and waits until it says that it serves.
+async fn start(cluster: &Cluster, name: &str) -> anyhow::Result<Duration> {
+    let begun = Instant::now();
+    let starting = cluster.start_member(name);
+    let http = cluster.member(name)?.http;
+    let ready = async {
+        let url = format!("{http}/ready");
+        while !reqwest::get(&url)
+            .await
+            .is_ok_and(|answer| answer.status().is_success())
+        {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        begun.elapsed()
+    };
+    let (started, ready) = tokio::join!(starting, tokio::time::timeout(MINUTE, ready));
+    started?;
+    ready.context("it is not ready after a minute")
 }
 
 /// Cuts the empty key space at `{000..}` into so many ranges.

@@ -1,12 +1,11 @@
 //! A store with a thousand ranges and a gibibyte of data starts again.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, ensure};
-use holdfast_tests::Cluster;
+use anyhow::ensure;
 
 use crate::filling::fill;
-use crate::{MINUTE, cluster, cut};
+use crate::{MINUTE, cluster, cut, start};
 
 const RANGES: usize = 1_000;
 const VALUE_BYTES: usize = 16 << 10;
@@ -17,26 +16,6 @@ const BOUND: Duration = Duration::from_secs(5);
 fn row(number: usize) -> (String, Vec<u8>) {
     let value = (0..VALUE_BYTES).map(|at| (at * 31 + number * 7 + at / 251) as u8);
     (format!("{:03}-{number:06}", number % RANGES), value.collect())
-}
-
-/// Starts a store and waits until it says that it serves.
-async fn start(cluster: &Cluster, name: &str) -> anyhow::Result<Duration> {
-    let begun = Instant::now();
-    let starting = cluster.start_member(name);
-    let http = cluster.member(name)?.http;
-    let ready = async {
-        let url = format!("{http}/ready");
-        while !reqwest::get(&url)
-            .await
-            .is_ok_and(|answer| answer.status().is_success())
-        {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        begun.elapsed()
-    };
-    let (started, ready) = tokio::join!(starting, tokio::time::timeout(MINUTE, ready));
-    started?;
-    ready.context("it is not ready after a minute")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

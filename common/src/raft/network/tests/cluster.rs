@@ -255,12 +255,7 @@ impl Process {
 
     /// Creates this store's replica of a range, empty. It is patient: on a busy machine a test must not lose its leader.
     pub(super) async fn create(&self, range: u64) -> Arc<Raft<MemoryMachine>> {
-        let patient = RaftTimings {
-            election_min: Duration::from_secs(20),
-            election_max: Duration::from_secs(30),
-            ..RaftTimings::default()
-        };
-        self.create_with(range, &patient).await
+        self.create_with(range, &patient()).await
     }
 
     /// Creates this store's replica of a range, empty.
@@ -450,6 +445,15 @@ pub(super) fn metrics(raft: &Raft<MemoryMachine>) -> RaftMetrics<TypeConfig> {
 /// The replica of a range on a store.
 pub(super) fn replica(range: u64, store: u64) -> ReplicaId {
     ReplicaId(range * 100 + store)
+}
+
+/// Timings by which nobody campaigns within a test.
+pub(super) fn patient() -> RaftTimings {
+    RaftTimings {
+        election_min: Duration::from_secs(20),
+        election_max: Duration::from_secs(30),
+        ..RaftTimings::default()
+    }
 }
 
 fn config(timings: &RaftTimings) -> Arc<Config> {

@@ -4,7 +4,7 @@ use openraft::error::RPCError;
 use openraft::network::{RPCOption, RaftNetworkV2};
 use openraft::raft::{TransferLeaderRequest, VoteRequest};
 
-use super::cluster::{Cluster, PATIENCE, metrics, replica, same, until, write};
+use super::cluster::{Cluster, PATIENCE, metrics, patient, replica, same, until, write};
 use crate::raft::network::RaftTimings;
 use crate::raft::types::{LogId, Vote};
 
@@ -67,6 +67,75 @@ async fn a_pre_vote_under_a_live_leader_is_denied_and_changes_nothing() {
     assert_eq!(answer.vote, Vote::new_committed(term, replica(1, 1)));
     assert_eq!(metrics(&leader).current_term, term);
     cluster.stop().await;
+}
+
+#[tokio::test]
+async fn of_two_that_stand_at_once_one_is_elected_at_the_first_try() {
+    let cluster = Cluster::start(3).await;
+    for (range, heirs) in [(1, [2, 3]), (2, [3, 2])] {
+        let term = orphan(&cluster, range, &patient()).await;
+        let heirs = heirs.map(|store| cluster.process(store).raft(range));
+        for heir in &heirs {
+            heir.trigger().elect(true).await.expect("it stands");
+        }
+        let elected = || {
+            heirs
+                .iter()
+                .map(|heir| metrics(heir))
+                .find(|it| it.state.is_leader())
+        };
+        until("one of them leads", || elected().is_some()).await;
+        assert_eq!(elected().map(|it| it.current_term), Some(term + 1));
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_rival_that_never_wins_is_given_way_to_but_once_in_a_term() {
+    let cluster = Cluster::start(3).await;
+    let term = orphan(&cluster, 1, &RaftTimings::default()).await;
+    let heir = cluster.process(2).raft(1);
+    let mut rival = cluster.process(1).line(1, replica(1, 9), replica(1, 2), 2).await;
+    let stands_in_vain = async {
+        while metrics(&heir).current_term == term {
+            let asked = rival.pre_vote(candidacy(term + 1, 9), RPCOption::new(PATIENCE));
+            asked.await.expect("an answer");
+            heir.trigger().elect(true).await.expect("it stands");
+        }
+    };
+    let ended = tokio::time::timeout(PATIENCE, stands_in_vain).await;
+    ended.expect("the heir gets its turn");
+    cluster.stop().await;
+}
+
+/// A range whose replicas on stores 2 and 3 have the same log, no leader, no lease and no timers. Returns their term.
+async fn orphan(cluster: &Cluster, range: u64, timings: &RaftTimings) -> u64 {
+    cluster.process(1).create(range).await;
+    for store in [2, 3] {
+        let heir = cluster.process(store).create_with(range, timings).await;
+        heir.runtime_config().elect(false);
+    }
+    let leader = cluster.begin(range, &[1, 2, 3]).await;
+    let commands = write(&leader, 0, 1, 8).await;
+    let has_all = |store| same(&cluster.process(store).machine(range).commands(), &commands);
+    until("both are up to date", || has_all(2) && has_all(3)).await;
+    let term = metrics(&leader).current_term + 1;
+    leader.shutdown().await.expect("stops");
+    // To have voted for somebody who is never heard of again ends a lease.
+    let request = VoteRequest {
+        vote: Vote::new(term, replica(range, 1)),
+        leadership_transfer: true,
+        ..candidacy(term, 1)
+    };
+    for store in [2, 3] {
+        let (from, to) = (replica(range, 1), replica(range, store));
+        let mut line = cluster.process(1).line(range, from, to, store).await;
+        let answer = line.vote(request.clone(), RPCOption::new(PATIENCE)).await;
+        assert!(answer.expect("an answer").vote_granted);
+        let heir = cluster.process(store).raft(range);
+        until("it tells of its vote", || metrics(&heir).current_term == term).await;
+    }
+    term
 }
 
 #[tokio::test]
