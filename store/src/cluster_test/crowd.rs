@@ -66,6 +66,37 @@ async fn followers_in_a_crowd_bear_with_a_silent_leader_whose_store_lives_but_no
     cluster.stop_all().await;
 }
 
+#[tokio::test]
+async fn a_crowd_that_was_started_elects_without_its_timers() {
+    let mut cluster = Cluster::with_first_range_and(3, crowded()).await;
+    cluster.write("a", "0").await;
+    cluster.all_asleep(&[1, 2, 3]).await;
+    let leader = cluster.await_leader(FIRST).await;
+    // Followers first: a leader that is stopped beside them would hand over.
+    let order = [cluster.others(leader), vec![leader]].concat();
+    for store in &order {
+        cluster.stop(*store).await;
+    }
+    for store in &order {
+        cluster.start(*store).await;
+        let replica = cluster.store(*store).host.replica(FIRST).unwrap();
+        assert!(!replica.is_ticking() || replica.leads());
+    }
+    let leader = cluster.await_leader(FIRST).await;
+    cluster.write("a", "1").await;
+    let follower = cluster
+        .store(cluster.others(leader)[0])
+        .host
+        .replica(FIRST)
+        .unwrap();
+    eventually("a follower that is awake without ticks", || async {
+        follower.wake(Cause::Changed);
+        (!follower.is_ticking()).then_some(())
+    })
+    .await;
+    cluster.stop_all().await;
+}
+
 /// It took itself for one that is read from, and so each election kept a range awake for seconds.
 #[tokio::test]
 async fn a_follower_that_a_message_woke_agrees_to_sleep_again_at_once() {

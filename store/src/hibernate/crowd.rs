@@ -5,7 +5,8 @@
 //!
 //! - leaders sleep as soon as they may, and do not wait for followers to catch up;
 //! - leaders that have to wake for a store that is back do so as others fall asleep;
-//! - followers are patient with a silent leader: for seconds they campaign only when they are told to ([`holds_back`]).
+//! - nobody campaigns by his timer: who has no leader, as after a start, stands [in turn](super::rouse);
+//! - followers are patient with a leader that is silent while its store lives ([`bears`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -87,9 +88,9 @@ impl Drop for Awake {
     }
 }
 
-/// Whether a follower in a crowd does not campaign when its election timeout is over, awake and without a word from its leader for as long as it is
-/// `silent`. That one is late, most likely; and if its store is lost, the heirs are [roused in turn](super::rouse).
-pub(crate) fn holds_back(silent: Duration) -> bool {
+/// Whether a follower in a crowd stays by a leader that has been `silent` for so long. That one is late, most likely; and if its store is lost,
+/// the heirs don't wait for this.
+pub(crate) fn bears(silent: Duration) -> bool {
     silent < PATIENCE
 }
 
@@ -121,9 +122,9 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_holds_back_for_a_while() {
-        assert!(holds_back(PATIENCE / 2));
-        assert!(!holds_back(PATIENCE));
+    fn a_follower_bears_silence_for_a_while() {
+        assert!(bears(PATIENCE / 2));
+        assert!(!bears(PATIENCE));
     }
 
     #[test]

@@ -184,7 +184,7 @@ pub(crate) fn without_lost(bed: &Bed, contact: impl Fn(StoreId) -> Contact) -> O
 }
 
 /// Whether a follower that is awake is still seen to, whose leader's store has been lost for so long beyond the lease. In a crowd nobody else does:
-/// its timer is [held back](super::crowd::holds_back).
+/// its timer is [held back](super::crowd).
 pub(crate) fn mourns(bereft: Duration, is_in_crowd: bool) -> bool {
     bereft < MOURNING || is_in_crowd
 }
@@ -192,6 +192,18 @@ pub(crate) fn mourns(bereft: Duration, is_in_crowd: bool) -> bool {
 /// Whether a follower that is awake stands for election now, whose leader's store has been lost for so long beyond the lease.
 pub(crate) fn stands(bereft: Option<Duration>, rank: u32, stagger: Duration) -> bool {
     bereft.is_some_and(|bereft| bereft >= stagger * rank)
+}
+
+/// Whether a voter stands for election now that has known of no leader for so long. Only in a crowd, where its timer is
+/// [held back](super::crowd); and an election that is under way has the length of a `lease` to end.
+pub(crate) fn seeks_leader(leaderless: Duration, lease: Duration, is_in_crowd: bool) -> bool {
+    is_in_crowd && leaderless >= lease
+}
+
+/// Whether one that has `stood` so often, the last time so long `ago`, may do so again. The first tries often fail for a lease that is about to end, and
+/// follow at once; later ones leave more and more time, up to ten heartbeat intervals, for answers that a new try would make void.
+pub(crate) fn stands_again(stood: u32, ago: Duration, heartbeat: Duration) -> bool {
+    ago >= heartbeat * stood.saturating_sub(4).min(10)
 }
 
 /// The place of voter `me` among those that may follow `leader`, ranges taking turns. Who does not vote comes last.

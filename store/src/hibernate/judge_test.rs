@@ -242,6 +242,24 @@ fn a_leader_that_was_lost_long_ago_is_left_to_the_timers_but_in_a_crowd() {
 }
 
 #[test]
+fn who_knows_of_no_leader_is_roused_in_a_crowd_once_an_election_has_had_its_time() {
+    let ms = Duration::from_millis;
+    assert!(seeks_leader(ms(750), ms(750), true));
+    assert!(!seeks_leader(ms(749), ms(750), true));
+    assert!(!seeks_leader(ms(60_000), ms(750), false), "its timer runs");
+}
+
+#[test]
+fn who_stands_in_vain_leaves_more_and_more_time_for_answers_but_never_gives_up() {
+    let ms = Duration::from_millis;
+    let pause = |stood| (0..10_000).find(|ago| stands_again(stood, ms(*ago), ms(150)));
+    assert_eq!(
+        [1, 4, 5, 8, u32::MAX].map(pause),
+        [0, 0, 150, 600, 1_500].map(Some)
+    );
+}
+
+#[test]
 fn heirs_have_different_ranks_and_take_turns() {
     let voters = [ReplicaId(11), ReplicaId(12), ReplicaId(13)];
     let ranks = |range| [11, 13].map(|me| rank(RangeId(range), ReplicaId(me), ReplicaId(12), &voters));

@@ -1,6 +1,6 @@
 //! Who has to wake, or to stand for election, by what is known of the stores now; and in which order.
 //!
-//! A store that is lost may have led thousands of ranges, and to elect them all takes seconds. So the [watch](super::watch) rouses a number at a
+//! A store that is lost may have led thousands of ranges, and to elect them all takes seconds; the same after all stores were started. So the [watch](super::watch) rouses a number at a
 //! time, and a range that a client [asks for](for_a_client) does not wait for its turn.
 
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::replica::Replica;
 /// Most replicas roused in one look.
 const MAX_ROUSED: usize = 128;
 
-/// Most of those that have lost their leader. The elections that clients wait for come on top, and need time, too.
+/// Most of those that have no leader. The elections that clients wait for come on top, and need time, too.
 const MAX_HEIRS: usize = 64;
 
 /// Why a replica has to be roused.
@@ -25,11 +25,27 @@ struct Due {
     rank: u32,
     /// Why a sleeper wakes; nothing for one that is awake, and shall stand for election.
     cause: Option<Cause>,
-    /// Whether its range serves meanwhile: it leads, and a store is back.
-    can_wait: bool,
+    plight: Plight,
+}
+
+/// How its range does meanwhile, the worst first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Plight {
+    /// Its leader is gone.
+    Bereft,
+    /// It knows of no leader. Others of the range may.
+    Leaderless,
+    /// Its leader has long been silent, on a store that lives. It may lead no more, and wait for its own turn.
+    Forsaken,
+    /// It serves: this one leads, and a store is back.
+    Serves,
 }
 
 impl Due {
+    fn can_wait(self) -> bool {
+        self.plight == Plight::Serves
+    }
+
     /// Its place in the line. Who has `stood` in vain, for want of a majority perhaps, keeps nobody from a first try. Second heirs begin at the
     /// other end of the ranges than the first do on their store, or the two would stand for the same ones at the same time.
     fn place(self, range: RangeId, stood: u32) -> impl Ord + use<> {
@@ -38,7 +54,7 @@ impl Due {
         } else {
             !range.0
         };
-        (self.can_wait, stood, self.rank, from_its_end)
+        (self.can_wait(), stood, self.plight, self.rank, from_its_end)
     }
 }
 
@@ -55,7 +71,7 @@ pub(super) fn in_turn(host: &Host, now: Instant) -> usize {
     let mut room = 0..host.site.dormitory.crowd.room(leaders);
     let mut heirs = 0..MAX_HEIRS;
     due.sort_by_cached_key(|(replica, due)| due.place(replica.range, replica.times_stood()));
-    due.retain(|(_, due)| match due.can_wait {
+    due.retain(|(_, due)| match due.can_wait() {
         true => room.next().is_some(),
         false => heirs.next().is_some(),
     });
@@ -64,10 +80,10 @@ pub(super) fn in_turn(host: &Host, now: Instant) -> usize {
     due.len()
 }
 
-/// A client wants the leader, and `replica` is not that. If it has lost its leader, it is roused ahead of its turn.
+/// A client wants the leader, and `replica` is not that. If it has none, it is roused ahead of its turn.
 pub(crate) fn for_a_client(replica: &Replica) {
     let now = clock::now();
-    if let Some(due) = due(replica, now).filter(|due| !due.can_wait)
+    if let Some(due) = due(replica, now).filter(|due| !due.can_wait())
         && replica.is_called_on(due.rank, now)
     {
         rouse(replica, due, now);
@@ -86,18 +102,7 @@ fn due(replica: &Replica, now: Instant) -> Option<Due> {
     let dormitory = &replica.site.dormitory;
     let contact = |store| dormitory.liveness.contact(store, now);
     let Some(bed) = replica.bed() else {
-        for store in replica.fellow_stores() {
-            dormitory.liveness.want(store, now);
-        }
-        let (store, rank) = replica.follows()?;
-        let bereft = dormitory.liveness.bereft(store, replica.leader_since(), now);
-        let bereft = bereft.filter(|since| judge::mourns(*since, dormitory.crowd.is_there()));
-        let stands = judge::stands(bereft, rank, dormitory.heartbeat) && !replica.is_bound(now);
-        return stands.then_some(Due {
-            rank,
-            cause: None,
-            can_wait: false,
-        });
+        return due_awake(replica, now);
     };
     let relies_on = bed.relies_on.iter().map(|(store, _)| *store);
     relies_on
@@ -110,7 +115,37 @@ fn due(replica: &Replica, now: Instant) -> Option<Due> {
     Some(Due {
         rank: bed.rank,
         cause: Some(cause),
-        can_wait: bed.leads,
+        plight: if bed.leads { Plight::Serves } else { Plight::Bereft },
+    })
+}
+
+/// The same for one that is awake: whether it has to stand for election.
+fn due_awake(replica: &Replica, now: Instant) -> Option<Due> {
+    let dormitory = &replica.site.dormitory;
+    for store in replica.fellow_stores() {
+        dormitory.liveness.want(store, now);
+    }
+    let is_in_crowd = dormitory.crowd.is_there();
+    let (plight, rank) = match replica.follows() {
+        Some((store, rank)) => {
+            let bereft = dormitory.liveness.bereft(store, replica.leader_since(), now);
+            let bereft = bereft.filter(|since| judge::mourns(*since, is_in_crowd));
+            if judge::stands(bereft, rank, dormitory.heartbeat) {
+                (Plight::Bereft, rank)
+            } else {
+                // Behind that leader itself.
+                replica.is_forsaken(now).then_some((Plight::Forsaken, rank + 1))?
+            }
+        }
+        None => {
+            let (leaderless, lease) = (replica.leaderless_for(now)?, replica.site.terms.lease);
+            judge::seeks_leader(leaderless, lease, is_in_crowd).then_some((Plight::Leaderless, 0))?
+        }
+    };
+    (!replica.is_bound(now) && replica.may_stand_again(now)).then_some(Due {
+        rank,
+        cause: None,
+        plight,
     })
 }
 
@@ -120,14 +155,20 @@ mod tests {
 
     #[test]
     fn first_tries_come_first_and_the_two_heirs_of_ranges_begin_at_different_ends() {
-        let in_line = [(1, 0, 0), (2, 0, 0), (2, 1, 0), (1, 1, 0), (0, 0, 1)];
-        let places = in_line.map(|(range, rank, stood)| {
-            let heir = Due {
-                rank,
-                cause: None,
-                can_wait: false,
-            };
-            heir.place(RangeId(range), stood)
+        use Plight::{Bereft, Forsaken, Leaderless, Serves};
+        let in_line = [
+            (Bereft, 1, 0, 0),
+            (Bereft, 2, 0, 0),
+            (Bereft, 2, 1, 0),
+            (Bereft, 1, 1, 0),
+            (Leaderless, 0, 0, 0),
+            (Forsaken, 0, 1, 0),
+            (Bereft, 0, 0, 1),
+            (Serves, 0, 0, 0),
+        ];
+        let places = in_line.map(|(plight, range, rank, stood)| {
+            let cause = None;
+            Due { rank, cause, plight }.place(RangeId(range), stood)
         });
         assert!(places.is_sorted_by(|one, next| one < next));
     }

@@ -100,11 +100,9 @@ pub(crate) struct Host {
     /// Replicas that are being taken over, from before that is applied until their burial.
     ended: DashMap<RangeId, Ended>,
     burials: TaskTracker,
-    /// For replicas that take part in elections from the start.
-    free: Arc<Config>,
-    /// For replicas that must wait first.
-    quiet: Arc<Config>,
-    /// Until when those wait.
+    /// What each group begins with.
+    config: Arc<Config>,
+    /// Until when the replicas that the process began with are kept from elections.
     grace_ends: Instant,
 }
 
@@ -121,14 +119,12 @@ impl Host {
         timings: &RaftTimings,
     ) -> Result<Arc<Self>, ConfigError> {
         let config = Config {
-            // Replicas see to that themselves: they sleep.
+            // Replicas see to these themselves: they sleep, and may be bound.
+            enable_elect: false,
+            enable_tick: false,
             quorum_loss_probe_interval: None,
             ..retention::by_owner(timings.config()?)
         };
-        let quiet = Arc::new(Config {
-            enable_elect: false,
-            ..config.clone()
-        });
         let grace_ends = site.started + site.grace;
         let births = Births::new(log.clone());
         Ok(Arc::new_cyclic(|me| Self {
@@ -144,8 +140,7 @@ impl Host {
             splitting: DashMap::new(),
             ended: DashMap::new(),
             burials: TaskTracker::new(),
-            free: Arc::new(config),
-            quiet,
+            config: Arc::new(config),
             grace_ends,
         }))
     }
@@ -320,12 +315,7 @@ impl Host {
             .outbound
             .group(range, replica, |command| command::is_writes(&command.0));
         let (hush, spares, horizon) = (network.hush(), network.spares(), network.horizon());
-        let config = if bound_until.is_none() {
-            &self.free
-        } else {
-            &self.quiet
-        };
-        let raft = Raft::new(replica, config.clone(), network, log, machine).await;
+        let raft = Raft::new(replica, self.config.clone(), network, log, machine).await;
         let raft = raft.map_err(|fatal| Error::Group { range, fatal })?;
         self.site.ranges.insert(range, replica, shared.clone());
         let group = Group {

@@ -20,6 +20,7 @@ mod room;
 mod silence;
 mod succession;
 mod support;
+mod ticks;
 mod versions;
 mod watch;
 pub(crate) mod writes;
@@ -53,6 +54,7 @@ use self::restraint::Restraint;
 use self::retention::Retention;
 use self::succession::Succession;
 use self::support::Supporters;
+use self::ticks::Ticks;
 use self::writes::stopping;
 use crate::engine;
 use crate::failpoint;
@@ -125,6 +127,7 @@ pub(crate) struct Replica {
     retention: Mutex<Retention>,
     rest: Rest,
     restraint: Restraint,
+    ticks: Mutex<Ticks>,
     hush: Hush,
     spares: Spares,
     /// Whether there is no majority without stores that run short of room.
@@ -176,6 +179,7 @@ impl Replica {
             retention: Mutex::default(),
             rest: Rest::awake(&site.dormitory.crowd),
             restraint: Restraint::default(),
+            ticks: Mutex::default(),
             hush,
             spares,
             is_cramped: AtomicBool::new(false),

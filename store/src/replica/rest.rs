@@ -170,7 +170,7 @@ impl Replica {
             state.put_off(now);
         }
         self.hush.set(false);
-        self.raft.runtime_config().tick(true);
+        self.set_ticks(|ticks| ticks.sleeps = false);
         self.rest.still.store(false, Ordering::SeqCst);
         metrics::woke(cause);
     }
@@ -182,7 +182,7 @@ impl Replica {
             return false;
         }
         state.phase = Phase::Asleep(Arc::new(bed));
-        self.raft.runtime_config().tick(false);
+        self.set_ticks(|ticks| ticks.sleeps = true);
         self.rest.still.store(true, Ordering::SeqCst);
         self.hush.set(false);
         true

@@ -1,7 +1,7 @@
 //! Whether a replica campaigns when its election timeout is over.
 //!
-//! It does not while it may be bound by a promise that it does not remember (`host::grace`), nor while it [holds back](crowd::holds_back) in a crowd.
-//! Only the first is about safety. When its leader's store is lost it [stands](super::succession) without any timeout.
+//! It does not while it may be bound by a promise that it does not remember (`host::grace`), and it holds back in a [crowd], where whoever has to
+//! [stands](super::succession) in turn. Only the first is about safety.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -22,7 +22,7 @@ pub(super) struct Restraint {
 #[derive(Default)]
 struct State {
     holds_back: bool,
-    /// The last look in a crowd that found it asleep, or that a leader was heard from.
+    /// The last look in a crowd that found that a leader was heard from.
     content: Option<Instant>,
 }
 
@@ -37,22 +37,35 @@ impl Replica {
     /// Lets it campaign, unless it holds back: it is bound by nothing.
     pub(crate) fn allow_elections(&self) {
         let mut state = self.restraint.state.lock();
-        state.holds_back = self.holds_back(&mut state, clock::now());
-        self.raft.runtime_config().elect(!state.holds_back);
+        state.holds_back = self.holds_back(&state);
+        self.set_ticks(|ticks| ticks.campaigns = !state.holds_back);
     }
 
     /// Has it hold back, or no longer. To be called regularly; in a crowd, once a heartbeat interval.
     pub(crate) fn mind_restraint(&self, now: Instant) {
         let mut state = self.restraint.state.lock();
-        let holds_back = self.holds_back(&mut state, now);
+        let holds_back = self.holds_back(&state);
+        if holds_back && self.restraint.heard.swap(false, Ordering::Relaxed) {
+            state.content = Some(now);
+        }
         if std::mem::replace(&mut state.holds_back, holds_back) != holds_back {
             // The present, not the beginning of the look: it may have been allowed to since.
             let may = !holds_back && !self.is_bound(clock::now());
-            self.raft.runtime_config().elect(may);
+            self.set_ticks(|ticks| ticks.campaigns = may);
         }
     }
 
-    fn holds_back(&self, state: &mut State, now: Instant) -> bool {
+    /// Whether it holds back, and has been awake without a word from a leader for longer than it [bears](crowd::bears).
+    pub(crate) fn is_forsaken(&self, now: Instant) -> bool {
+        let state = self.restraint.state.lock();
+        let is_too_long_ago = |content| !crowd::bears(now.saturating_duration_since(content));
+        state.holds_back
+            && !self.restraint.heard.load(Ordering::Relaxed)
+            && state.content.is_none_or(is_too_long_ago)
+            && !crowd::bears(self.up_for(now))
+    }
+
+    fn holds_back(&self, state: &State) -> bool {
         if !self.site.dormitory.crowd.is_there() {
             return false;
         }
@@ -60,14 +73,7 @@ impl Replica {
         if state.holds_back && self.is_still() {
             return true;
         }
-        if self.leading_store().is_none_or(|store| store == self.site.store) {
-            return false;
-        }
-        if self.restraint.heard.swap(false, Ordering::Relaxed) || self.is_still() {
-            state.content = Some(now);
-        }
-        let up = self.up_for(now);
-        let since = |content| now.saturating_duration_since(content).min(up);
-        crowd::holds_back(state.content.map_or(up, since))
+        // Nobody else is ever roused, so all others keep their timers.
+        self.leading_store().is_some_and(|store| store != self.site.store) || self.is_leaderless()
     }
 }

@@ -20,25 +20,35 @@ use openraft::async_runtime::watch::WatchReceiver;
 use super::Replica;
 use crate::hibernate::liveness::Contact;
 use crate::hibernate::{self, judge};
+use crate::read::lease::Voting;
 
-/// What a follower remembers of its time under one leader.
+/// Whom a replica follows, if anybody, and in which term.
+pub(super) type Allegiance = (Option<ReplicaId>, u64);
+
+/// What a follower remembers of its time under one leader, or under none.
 #[derive(Debug)]
 pub(super) struct Succession {
+    /// Which that is; not known at first.
+    under: Option<Allegiance>,
     /// When it came to follow that one, in this term.
     since: Instant,
     /// When it may next be roused for a client, once one has asked for a leader that is lost.
     called_on: Option<Instant>,
     /// How often it has stood to succeed that one.
     stood: u32,
+    /// When it last did.
+    last_stood: Instant,
 }
 
 impl Succession {
     /// Under a new leader.
     pub(super) fn begin(since: Instant) -> Self {
         Self {
+            under: None,
             since,
             called_on: None,
             stood: 0,
+            last_stood: since,
         }
     }
 
@@ -65,14 +75,41 @@ impl Replica {
         self.succession.lock().since
     }
 
-    /// It came to follow another leader, or the same in another term.
-    pub(super) fn note_leader(&self) {
-        *self.succession.lock() = Succession::begin(clock::now());
+    /// Whom it follows now. With another leader, or the same in another term, another time begins.
+    pub(super) fn note_leader(&self, under: Allegiance) {
+        let mut succession = self.succession.lock();
+        if succession.under.is_some_and(|before| before != under) {
+            *succession = Succession::begin(clock::now());
+        }
+        succession.under = Some(under);
+    }
+
+    /// Whether it is one of several voters, and neither leads nor knows who does: it led before its store was started, or there is an election.
+    pub(super) fn is_leaderless(&self) -> bool {
+        let standing = self.standing();
+        standing.voting == Voting::OneOfMany
+            && !standing.leads
+            && self.leader().is_none_or(|leader| leader == self.id)
+    }
+
+    /// For how long it has been [leaderless](Self::is_leaderless) in its term.
+    pub(crate) fn leaderless_for(&self, now: Instant) -> Option<Duration> {
+        let present = self.is_leaderless().then(|| (self.leader(), self.term()))?;
+        let succession = self.succession.lock();
+        // A change is noted a moment after it shows, and an election that has just begun must not pass for an old one.
+        (succession.under == Some(present)).then(|| now.saturating_duration_since(succession.since))
     }
 
     /// How often it has [stood](Self::stand) since it came to follow its leader.
     pub(crate) fn times_stood(&self) -> u32 {
         self.succession.lock().stood
+    }
+
+    /// See [`judge::stands_again`].
+    pub(crate) fn may_stand_again(&self, now: Instant) -> bool {
+        let succession = self.succession.lock();
+        let ago = now.saturating_duration_since(succession.last_stood);
+        judge::stands_again(succession.stood, ago, self.site.dormitory.heartbeat)
     }
 
     /// See [`Succession::is_called_on`].
@@ -185,9 +222,10 @@ impl Replica {
 
     /// Stands for election, if a majority would have it. Asked again, it asks them again.
     pub(crate) fn stand(&self) {
-        tracing::debug!(range = %self.range, replica = %self.id, "the leader's store is lost: it stands for election");
+        tracing::debug!(range = %self.range, replica = %self.id, "it has no leader, and stands for election");
         let mut succession = self.succession.lock();
         succession.stood = succession.stood.saturating_add(1);
+        succession.last_stood = clock::now();
         drop(succession);
         let raft = self.raft.clone();
         // A group that has just ended needs no leader.

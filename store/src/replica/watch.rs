@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use holdfast_common::ids::ReplicaId;
 use holdfast_common::raft::types::TypeConfig;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -10,6 +9,7 @@ use openraft::errors::Fatal;
 use openraft::metrics::RaftServerMetrics;
 
 use super::Replica;
+use super::succession::Allegiance;
 use super::writes::stopping;
 use crate::metrics::{self, Election, Role};
 use crate::read::lease::Voting;
@@ -20,19 +20,17 @@ pub(super) async fn run(replica: Arc<Replica>) {
     let mut states = replica.raft.server_metrics();
     let mut led = false;
     let mut stood = None;
-    let mut followed = None;
     loop {
         let standing = standing(&states.borrow_watched());
         observe(stood, standing);
         stood = standing;
         let follows = follows(&states.borrow_watched());
-        if followed.replace(follows).is_some_and(|before| before != follows) {
-            replica.note_leader();
-        }
+        replica.note_leader(follows);
         let leads = leads(&replica, &states.borrow_watched());
         replica.spare_followers(leads);
         if leads != led {
             led = leads;
+            replica.set_ticks(|ticks| ticks.leads = leads);
             if leads {
                 replica.note_leadership();
             }
@@ -60,8 +58,7 @@ fn leads(replica: &Replica, state: &RaftServerMetrics<TypeConfig>) -> bool {
     state.state.is_leader() && state.current_leader == Some(replica.id)
 }
 
-/// Whom it follows, and in which term.
-fn follows(state: &RaftServerMetrics<TypeConfig>) -> (Option<ReplicaId>, u64) {
+fn follows(state: &RaftServerMetrics<TypeConfig>) -> Allegiance {
     (state.current_leader, state.vote.leader_id().term)
 }
 
