@@ -6,6 +6,7 @@
 
 use std::{
     ops::Range,
+    pin::pin,
     sync::{Arc, mpsc},
     thread,
     time::{Duration, Instant},
@@ -179,15 +180,11 @@ impl Client {
                 return Ok(());
             }
             let operation = self.stream.next_operation();
-            let outcome = match timeout(
-                self.timeout,
-                perform(&mut self.session, &mut self.stream, self.keys, operation),
-            )
-            .await
-            {
-                Ok(outcome) => outcome,
-                Err(_elapsed) => Err(Failure::Timeout),
-            };
+            // In its place from the start: it has kilobytes, which would be copied twice.
+            let performed = pin!(perform(&mut self.session, &mut self.stream, self.keys, operation));
+            let outcome = timeout(self.timeout, performed)
+                .await
+                .unwrap_or(Err(Failure::Timeout));
             recorder
                 .lock()
                 .record(operation.into(), measured.contains(&due), due.elapsed(), outcome);

@@ -36,6 +36,10 @@ impl Args {
     }
 }
 
+/// The one that `holdfast bench` has: what a generator takes of the processors is missing to the servers.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     match measure(&Args::parse()) {
         Ok(()) => ExitCode::SUCCESS,

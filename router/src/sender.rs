@@ -244,7 +244,8 @@ impl Sender {
             };
             let (after, refresh) =
                 self.judge(operation, choice.ok().as_ref(), failure, &mut course, deadline)?;
-            self.prepare(operation, after, refresh, deadline).await;
+            // Its timers have a place of their own: few requests get here, and all would carry them.
+            Box::pin(self.prepare(operation, after, refresh, deadline)).await;
         }
     }
 

@@ -1,32 +1,23 @@
 //! Bodies: reading a request's within bounds of size, time and memory, and sending a response's.
 
-use std::convert::Infallible;
-use std::future::{poll_fn, ready};
-use std::iter;
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::stream::{self, BoxStream};
+use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
 use holdfast_common::clock::{self, Instant};
-use http::Version;
-use http_body_util::BodyExt;
-use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
-use tokio::sync::oneshot;
+use hyper::body::{Body as HttpBody, Frame, SizeHint};
 
 use super::budget::{Budget, Reservation};
 use super::problem::{Code, Problem};
+use super::upload::{Arrived, Upload};
 use crate::quota::Spending;
 
 /// Bodies up to this size, bytes, are not counted: the bound on connections bounds them.
 pub(crate) const SMALL_BYTES: usize = 16 * 1024;
-
-/// Bytes of a long answer that an HTTP/2 connection is given at once; the next follow when these are in the socket's buffer, which has
-/// enough to keep the line busy meanwhile. Two frames of the usual size: fewer cost a wake-up each, and more take too long where many
-/// answers share a slow line, for a client's patience is measured by the piece. For 128 of them 1 Mbit/s takes 34 seconds.
-const PIECE_BYTES: usize = 32 * 1024;
 
 /// Bounds on reading a request's body.
 #[derive(Clone, Copy, Debug)]
@@ -61,17 +52,15 @@ impl Received {
 /// Reads a request's body. One that is announced as too large, or for which there is no room now, is refused before a byte of it is
 /// read or, under `Expect: 100-continue`, asked for; one of unknown length as soon as it turns out to be. One that ends before its end
 /// is none.
-pub(crate) async fn read(
-    body: &mut Incoming,
-    version: Version,
+pub(super) async fn read(
+    body: &mut Upload,
     limits: ReadLimits,
     budget: &Budget,
 ) -> Result<Received, Problem> {
     let announced = body
-        .size_hint()
-        .exact()
+        .announced
         .map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
-    if announced == Some(0) || body.is_end_stream() {
+    if announced == Some(0) || body.is_over() {
         return Ok(Received::nothing());
     }
     if announced.is_some_and(|bytes| bytes > limits.bytes) {
@@ -90,7 +79,7 @@ pub(crate) async fn read(
     let total_deadline = clock::now() + limits.total;
     while let Some(data) = next_data(body, limits.idle, total_deadline).await? {
         // The usual body is small and comes in one piece, which is taken as it is.
-        if reading.received.is_empty() && body.is_end_stream() && data.len() <= limits.bytes {
+        if reading.received.is_empty() && body.is_over() && data.len() <= limits.bytes {
             reading.make_room(data.len())?;
             return Ok(Received {
                 bytes: data,
@@ -99,10 +88,7 @@ pub(crate) async fn read(
         }
         reading.append(&data)?;
     }
-    // hyper takes a stream of HTTP/2 that is reset without an error for one that has ended, which is how some proxies let go of an upload
-    // whose client has gone. Of HTTP/1 it tells what is missing.
-    let is_short = announced.is_some_and(|bytes| bytes != reading.received.len());
-    if is_short || (version >= Version::HTTP_2 && !body.is_end_stream()) {
+    if announced.is_some_and(|bytes| bytes != reading.received.len()) {
         return Err(Problem::new(Code::InvalidBody, "the body broke off"));
     }
     Ok(Received {
@@ -111,23 +97,12 @@ pub(crate) async fn read(
     })
 }
 
-async fn next_data(body: &mut Incoming, idle: Duration, deadline: Instant) -> Result<Option<Bytes>, Problem> {
-    loop {
-        match next_frame(body, idle, deadline).await? {
-            None => return Ok(None),
-            Some(Ok(frame)) => match frame.into_data() {
-                Ok(data) => return Ok(Some(data)),
-                // Trailers mean nothing here.
-                Err(_) => continue,
-            },
-            Some(Err(error)) => {
-                return Err(Problem::new(
-                    Code::InvalidBody,
-                    format!("the body can't be read: {error}"),
-                ));
-            }
-        }
-    }
+async fn next_data(body: &mut Upload, idle: Duration, deadline: Instant) -> Result<Option<Bytes>, Problem> {
+    let arrived = match poll_fn(|context| Poll::Ready(body.poll_next(context))).await {
+        Poll::Ready(arrived) => arrived,
+        Poll::Pending => wait_for_data(body, idle, deadline).await?,
+    };
+    arrived.map_err(|error| Problem::new(Code::InvalidBody, format!("the body can't be read: {error}")))
 }
 
 /// Ends at the next poll, which it asks for. Unlike tokio's `yield_now` it does not go by way of the IO driver.
@@ -144,17 +119,11 @@ async fn next_poll() {
     .await;
 }
 
-type NextFrame = Option<Result<Frame<Bytes>, hyper::Error>>;
-
-async fn next_frame(body: &mut Incoming, idle: Duration, deadline: Instant) -> Result<NextFrame, Problem> {
-    let mut frame = body.frame();
-    if let Poll::Ready(frame) = futures::poll!(&mut frame) {
-        return Ok(frame);
-    }
+async fn wait_for_data(body: &mut Upload, idle: Duration, deadline: Instant) -> Result<Arrived, Problem> {
     // Being asked, the connection hands over what it has read already, which mostly is all there is: no timer for that.
     next_poll().await;
     let deadline = deadline.min(clock::now() + idle);
-    let timely = clock::timeout_at(deadline, frame).await;
+    let timely = clock::timeout_at(deadline, poll_fn(|context| body.poll_next(context))).await;
     timely.map_err(|_| Problem::new(Code::RequestTimeout, "the body did not arrive in time"))
 }
 
@@ -239,15 +208,13 @@ impl Body {
 
     /// A body that is there, and the room that it takes until its last byte is written.
     pub(crate) fn held(bytes: Bytes, room: Reservation) -> Self {
-        Self::full(Bytes::from_owner(Held { bytes, _kept: room }))
+        Self::full(along_with(bytes, room))
     }
 
     /// The same, and what is to be kept until the last byte of it is written. A small one is written at once.
     pub(crate) fn keeping(self, kept: impl Send + Sync + 'static) -> Self {
         match self {
-            Self::Full(Some(bytes)) if bytes.len() > SMALL_BYTES => {
-                Self::full(Bytes::from_owner(Held { bytes, _kept: kept }))
-            }
+            Self::Full(Some(bytes)) if bytes.len() > SMALL_BYTES => Self::full(along_with(bytes, kept)),
             Self::Stream(pieces) => Self::breakable(pieces.inspect(move |_| {
                 let _ = &kept;
             })),
@@ -266,28 +233,6 @@ impl Body {
                 whole
             }
         }
-    }
-
-    /// The same for HTTP/2, which takes what it is given into its buffers, read or not: a long body piece by piece, and over only when
-    /// the last is written.
-    pub(crate) fn paced(self) -> Self {
-        let whole = match self {
-            Self::Full(Some(bytes)) if bytes.len() > SMALL_BYTES => stream::once(ready(Ok(bytes))).boxed(),
-            Self::Stream(pieces) => pieces,
-            short => return short,
-        };
-        let pieces = whole.map_ok(|bytes| stream::iter(cut(bytes).map(Ok::<_, BrokenOff>)));
-        let written_one_by_one = pieces.try_flatten().map_ok(|bytes| {
-            // A piece is dropped once it is written: then the other end hears of it, and the next may follow.
-            let (unwritten, written) = oneshot::channel::<Infallible>();
-            let piece = Bytes::from_owner(Held {
-                bytes,
-                _kept: unwritten,
-            });
-            stream::once(ready(Ok::<_, BrokenOff>(piece)))
-                .chain(stream::once(written).filter_map(|_| ready(None)))
-        });
-        Self::breakable(written_one_by_one.try_flatten())
     }
 
     /// A body that comes in pieces, none of them empty.
@@ -315,15 +260,11 @@ impl Body {
     }
 }
 
-/// Pieces of [`PIECE_BYTES`].
-fn cut(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
-    iter::from_fn(move || {
-        let piece = bytes.split_to(bytes.len().min(PIECE_BYTES));
-        (!piece.is_empty()).then_some(piece)
-    })
+/// The same bytes, and what goes with them when they are dropped.
+pub(super) fn along_with(bytes: Bytes, kept: impl Send + 'static) -> Bytes {
+    Bytes::from_owner(Held { bytes, _kept: kept })
 }
 
-/// Bytes, and what goes with them when they are dropped.
 struct Held<T> {
     bytes: Bytes,
     _kept: T,
@@ -362,8 +303,6 @@ impl HttpBody for Body {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
 
     #[test]
@@ -389,17 +328,5 @@ mod tests {
             assert!(reading.received.capacity() <= counted, "{counted}");
         }
         assert!(reading.append(&[b'x'; 10_000]).is_err());
-    }
-
-    #[tokio::test]
-    async fn what_an_answer_keeps_is_kept_until_its_last_piece_is_written() {
-        let kept = Arc::new(());
-        let pieces = stream::once(ready(Bytes::from_static(b"a piece")));
-        let mut body = Body::stream(pieces).keeping(kept.clone()).paced();
-        let piece = body.frame().await.expect("a piece");
-        assert!(futures::poll!(body.frame()).is_pending());
-        assert_eq!(Arc::strong_count(&kept), 2);
-        drop(piece);
-        assert!(body.frame().await.is_none());
     }
 }

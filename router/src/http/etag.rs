@@ -10,7 +10,8 @@ use super::problem::{Code, Problem};
 
 /// The `ETag` header of a record.
 pub(crate) fn header(revision: Revision) -> HeaderValue {
-    let text = Bytes::from(format!("\"{revision}\""));
+    // Not `format!`, whose string grows twice: that was a thirtieth of all that a router does for a read.
+    let text = Bytes::from(["\"", itoa::Buffer::new().format(revision.0), "\""].concat());
     // Digits in quotes make a valid header.
     HeaderValue::from_maybe_shared(text).unwrap_or_else(|_| HeaderValue::from_static("\"\""))
 }

@@ -89,13 +89,9 @@ impl Activity {
     }
 
     /// The headers of a request have come.
-    pub(crate) fn begin(&self) {
+    pub(crate) fn begin(self: &Arc<Self>) -> Answering {
         self.begun.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// A request was answered.
-    pub(crate) fn answer(&self) {
-        self.answered.fetch_add(1, Ordering::Relaxed);
+        Answering(self.clone())
     }
 
     /// A request is answered of which not all was read.
@@ -114,12 +110,12 @@ impl Activity {
     }
 }
 
-/// A request whose answer is being written; dropped, it was answered.
-pub(crate) struct Answering(pub Arc<Activity>);
+/// A request that is served, or whose answer is being written; dropped, it was answered or let go of.
+pub(crate) struct Answering(Arc<Activity>);
 
 impl Drop for Answering {
     fn drop(&mut self) {
-        self.0.answer();
+        self.0.answered.fetch_add(1, Ordering::Relaxed);
     }
 }
 

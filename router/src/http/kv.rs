@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_common::access::Action;
-use holdfast_common::clock;
+use holdfast_common::clock::{self, Instant};
 use holdfast_common::key::{self, Key};
 use holdfast_common::proto::kv::{Condition, Consistency, GetAnswer, Mutation, Once, Record, WriteOutcome};
 use http::header::{
@@ -66,7 +66,7 @@ async fn get(exchange: &Exchange<'_>, key_at: usize) -> Result<Response<Body>, P
     etag::check_read(&head.headers)?;
     let is_explained = query.flag("explain")?;
     let (record, staleness_ms, story) = if is_explained {
-        read_explained(exchange, key, freshness, timeout).await?
+        Box::pin(read_explained(exchange, key, freshness, timeout)).await?
     } else {
         let (record, staleness_ms) = read(exchange, key, freshness, timeout).await?;
         (record, staleness_ms, Map::new())
@@ -126,19 +126,29 @@ async fn delete(exchange: &Exchange<'_>, key_at: usize) -> Result<Response<Body>
 }
 
 /// Makes a write and answers with its outcome. Its time begins now that all of it has arrived.
-async fn answer_write(
+fn answer_write(
     exchange: &Exchange<'_>,
     mut write: Write<'_>,
     is_explained: bool,
     timeout: Duration,
-) -> Result<Response<Body>, Problem> {
-    let sender = &exchange.front.sender;
+) -> impl Future<Output = Result<Response<Body>, Problem>> {
     let deadline = clock::now() + timeout;
-    if !is_explained {
-        return written(sender.send(&mut write, deadline).await?);
+    async move {
+        match is_explained {
+            true => Box::pin(write_explained(exchange, write, deadline)).await,
+            false => written(exchange.front.sender.send(&mut write, deadline).await?),
+        }
     }
+}
+
+/// The same, with how it was done.
+async fn write_explained(
+    exchange: &Exchange<'_>,
+    write: Write<'_>,
+    deadline: Instant,
+) -> Result<Response<Body>, Problem> {
     let mut write = ExplainWrite::new(write);
-    let explained = sender.send(&mut write, deadline).await?;
+    let explained = exchange.front.sender.send(&mut write, deadline).await?;
     let story = explain::write(exchange, &write.trail, &explained);
     let mut response = written(explained.outcome)?;
     explain::tell(&mut response, story);

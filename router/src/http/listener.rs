@@ -1,47 +1,42 @@
 //! Accepting clients, within bounds, until shutdown: a task a connection, which parses, serves and answers, on the worker that
-//! has the fewest. A client speaks HTTP/1.1, or HTTP/2 from its first byte on ("prior knowledge"); requests of the latter have a
-//! task each.
+//! has the fewest. A client speaks HTTP/1.1, or HTTP/2 from its first byte on ("prior knowledge").
 
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use holdfast_common::clock;
 use holdfast_common::tls::listener::{Accepted, Arrival, Listener};
 use holdfast_common::tls::socket::Socket;
-use http::{Request, Response};
+use http::Request;
 use hyper::body::Incoming;
-use hyper::server::conn::{http1, http2};
-use hyper::service::{Service, service_fn};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::Front;
-use super::body::Body;
 use super::guarded::{Activity, Caller, Guarded, Patience};
-use super::streams::Streams;
+use super::upload::Upload;
+use super::{Front, http2};
 use crate::metrics::Rejection;
 
 /// Most bytes of a request's line and headers; more is answered with 431. A key may take three times 4 KiB, the bounds of a
 /// scan twice that and its cursor as much again.
-const MAX_HEAD_BYTES: usize = 64 * 1024;
+pub(super) const MAX_HEAD_BYTES: usize = 64 * 1024;
 
-/// Most bytes that a connection buffers in either direction.
+/// Most bytes that a connection of HTTP/1 buffers in either direction.
 const MAX_BUFFER_BYTES: usize = 128 * 1024;
-
-/// Most requests at a time on one HTTP/2 connection.
-const MAX_STREAMS: u32 = 128;
-
-/// Bytes of a body that an HTTP/2 client may send ahead of its being read: of one request, and of all on a connection.
-const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
-const CONNECTION_WINDOW_BYTES: u32 = 1024 * 1024;
 
 /// What a client is told that finds every place taken.
 const NO_PLACE: &[u8] =
     b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\nretry-after: 1\r\ncontent-length: 0\r\n\r\n";
+
+/// Why a connection has ended early: for the log alone.
+pub(super) type Ended = Box<dyn std::error::Error + Send + Sync>;
 
 /// How clients are treated.
 #[derive(Clone, Copy, Debug)]
@@ -63,10 +58,6 @@ pub(crate) async fn serve(
     shutdown: CancellationToken,
 ) {
     let cut = CancellationToken::new();
-    let streams = Streams {
-        tasks: TaskTracker::new(),
-        patience: manners.patience.idle,
-    };
     let worker = |(runtime, front)| Worker {
         runtime,
         connections: TaskTracker::new(),
@@ -75,7 +66,6 @@ pub(crate) async fn serve(
             patience: manners.patience,
             shutdown: shutdown.clone(),
             cut: cut.clone(),
-            streams: streams.clone(),
         },
     };
     let workers: Vec<Worker> = fronts.into_iter().map(worker).collect();
@@ -105,9 +95,6 @@ pub(crate) async fn serve(
         cut.cancel();
         ended().await;
     }
-    // What HTTP/2 clients asked for ends with their connections, a moment later.
-    streams.tasks.close();
-    streams.tasks.wait().await;
 }
 
 /// Who serves some of the clients.
@@ -151,7 +138,6 @@ struct Shared {
     shutdown: CancellationToken,
     /// Ends connections at once.
     cut: CancellationToken,
-    streams: Streams,
 }
 
 async fn welcome(arrival: Arrival, shared: &Shared) {
@@ -181,8 +167,16 @@ async fn connection(socket: Socket, caller: Caller, shared: &Shared) {
         return;
     };
     let ended = match begun {
-        Ok(true) => http2(socket, activity, shared).await,
-        Ok(false) => http1(socket, activity, shared).await,
+        Ok(true) => {
+            let connection = http2::Connection {
+                front: &shared.front,
+                activity: &activity,
+                patience: shared.patience.idle,
+            };
+            // A place of its own, so that connections of HTTP/1 need not carry it.
+            Box::pin(connection.serve(socket)).await
+        }
+        Ok(false) => http1(socket, &activity, shared).await.map_err(Ended::from),
         Err(error) => return tracing::debug!(%error, "a client sent no request"),
     };
     if let Err(error) = ended {
@@ -190,13 +184,18 @@ async fn connection(socket: Socket, caller: Caller, shared: &Shared) {
     }
 }
 
-async fn http1(socket: Guarded, activity: Arc<Activity>, shared: &Shared) -> hyper::Result<()> {
+async fn http1(socket: Guarded, activity: &Arc<Activity>, shared: &Shared) -> hyper::Result<()> {
+    let service = service_fn(|request: Request<Incoming>| {
+        let (head, body) = request.into_parts();
+        let served = shared.front.serve(head, Upload::of_http1(body), activity);
+        served.map(Ok::<_, Infallible>)
+    });
     // No `pipeline_flush`: with it hyper never writes an answer to headers that it refuses (hyper 1.12).
     let connection = http1::Builder::new()
         .max_header_size(MAX_HEAD_BYTES)
         .max_buf_size(MAX_BUFFER_BYTES)
         .header_read_timeout(None)
-        .serve_connection(TokioIo::new(socket), service(activity, shared));
+        .serve_connection(TokioIo::new(socket), service);
     let mut connection = std::pin::pin!(connection);
     tokio::select! {
         biased;
@@ -206,39 +205,6 @@ async fn http1(socket: Guarded, activity: Arc<Activity>, shared: &Shared) -> hyp
             connection.await
         }
     }
-}
-
-async fn http2(socket: Guarded, activity: Arc<Activity>, shared: &Shared) -> hyper::Result<()> {
-    // A request is handed on several times until it has a task: a box is cheaper to hand on than what is in it.
-    let service = service(activity.clone(), shared);
-    let service = service_fn(move |request| Box::pin(service.call(request)));
-    let connection = http2::Builder::new(shared.streams.clone())
-        .timer(TokioTimer::new())
-        .max_concurrent_streams(MAX_STREAMS)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_header_list_size(MAX_HEAD_BYTES as u32)
-        .max_send_buf_size(MAX_BUFFER_BYTES)
-        .serve_connection(TokioIo::new(socket), service);
-    let mut connection = std::pin::pin!(connection);
-    tokio::select! {
-        biased;
-        ended = connection.as_mut() => return ended,
-        () = activity.dismissed() => {}
-    }
-    connection.as_mut().graceful_shutdown();
-    connection.await
-}
-
-fn service(
-    activity: Arc<Activity>,
-    shared: &Shared,
-) -> impl Service<Request<Incoming>, Response = Response<Body>, Error = Infallible, Future: Send> + use<> {
-    let front = shared.front.clone();
-    service_fn(move |request| {
-        let (front, activity) = (front.clone(), activity.clone());
-        async move { Ok::<_, Infallible>(front.serve(request, &activity).await) }
-    })
 }
 
 /// Most errors of `accept` concern the one connection that failed. Running out of descriptors does not pass by itself, and

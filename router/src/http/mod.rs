@@ -15,6 +15,7 @@ mod export;
 mod guarded;
 mod gzip;
 mod health;
+mod http2;
 mod idempotency;
 mod json;
 mod kv;
@@ -30,9 +31,9 @@ mod request_id;
 mod resource;
 mod scan;
 mod seed;
-mod streams;
 mod tally;
 mod txn;
+mod upload;
 mod watch;
 
 use std::net::SocketAddr;
@@ -46,8 +47,7 @@ use holdfast_common::origin;
 use holdfast_common::proto::kv::Once;
 use http::header::{CONNECTION, CONTENT_LENGTH, EXPECT, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use http::request::Parts;
-use http::{Method, Request, Response, Version};
-use hyper::body::{Body as _, Incoming};
+use http::{Method, Response, Version};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
@@ -60,6 +60,7 @@ use self::permit::Leave;
 use self::problem::{Code, Problem};
 use self::request_id::{RequestId, RequestIds, X_REQUEST_ID};
 use self::resource::Resource;
+use self::upload::Upload;
 use crate::RenderMetrics;
 use crate::directory::Directory;
 use crate::gate::Gate;
@@ -126,7 +127,7 @@ struct Exchange<'a> {
 
 /// A request's body, until it is read.
 enum RequestBody {
-    Unread(Incoming),
+    Unread(Upload),
     Read,
     /// It was too large, too slow or malformed.
     Failed,
@@ -141,28 +142,12 @@ fn leave_body_out(response: &mut Response<Body>) {
     }
 }
 
-/// Gives an answer to the connection. A short one is as good as written; with a long one the request lasts until it is, and a client that
-/// leaves it unread over HTTP/2 loses it.
-fn hand_over(
-    mut response: Response<Body>,
-    side_by_side: Option<Answering>,
-    activity: &Arc<Activity>,
-) -> Response<Body> {
-    let is_long = response.body().is_long();
-    let is_paced = is_long && side_by_side.is_some();
-    match side_by_side.or_else(|| is_long.then(|| Answering(activity.clone()))) {
-        Some(answering) => response = response.map(|body| body.keeping(answering)),
-        None => activity.answer(),
+/// Gives an answer to the connection. A short one is as good as written; with a long one the request lasts until it is.
+fn hand_over(response: Response<Body>, answering: Answering) -> Response<Body> {
+    match response.body().is_long() {
+        true => response.map(|body| body.keeping(answering)),
+        false => response,
     }
-    if !is_paced {
-        return response;
-    }
-    if let Some(length) = response.body().known_len() {
-        let headers = response.headers_mut();
-        headers.entry(CONTENT_LENGTH).or_insert(length.into());
-    }
-    streams::watch_answer();
-    response.map(Body::paced)
 }
 
 impl Front {
@@ -225,24 +210,20 @@ impl Front {
         }
     }
 
-    /// Answers a request.
-    async fn serve(self: &Arc<Self>, request: Request<Incoming>, activity: &Arc<Activity>) -> Response<Body> {
-        activity.begin();
-        // Requests side by side can be let go of while they are served, and what is written of an answer shows that its client is there.
-        let side_by_side = (request.version() >= Version::HTTP_2).then(|| Answering(activity.clone()));
-        let (head, body) = request.into_parts();
-        let body = if body.is_end_stream() {
-            RequestBody::Read
-        } else {
-            RequestBody::Unread(body)
-        };
-        let id = self.request_ids.name(&head.headers);
+    /// Answers a request. Not an `async fn`, which would carry its arguments twice: there is one of these for each request under way.
+    fn serve<'a>(
+        self: &'a Arc<Self>,
+        head: Parts,
+        body: Option<Upload>,
+        activity: &'a Arc<Activity>,
+    ) -> impl Future<Output = Response<Body>> + use<'a> {
+        let answering = activity.begin();
         let started = clock::now();
         let mut exchange = Exchange {
             front: self,
+            id: self.request_ids.name(&head.headers),
             head,
-            body,
-            id,
+            body: body.map_or(RequestBody::Read, RequestBody::Unread),
             started,
             underway: self.metrics.begin(started),
             principal: Principal::Anyone,
@@ -250,43 +231,11 @@ impl Front {
             from: activity.caller().addr,
             is_last: false,
         };
-        let version = exchange.head.version;
-        let without_body = exchange.head.method == Method::HEAD && version >= Version::HTTP_2;
-        let answer = exchange.dispatch(activity).await;
-        exchange.drop_small_body().await;
-        let Exchange {
-            body,
-            id,
-            underway,
-            spending,
-            is_last,
-            ..
-        } = exchange;
-        let mut response = answer.unwrap_or_else(|problem| problem.into_response(&id));
-        // Of requests side by side one can end early without the others.
-        let cut_short = !matches!(body, RequestBody::Read) && version < Version::HTTP_2;
-        if cut_short {
-            activity.cut_short();
+        async move {
+            let answer = exchange.dispatch(activity).await;
+            exchange.drop_small_body().await;
+            hand_over(exchange.conclude(answer, activity), answering)
         }
-        if is_last {
-            activity.dismiss();
-        }
-        if cut_short || (is_last && version < Version::HTTP_2) {
-            response
-                .headers_mut()
-                .insert(CONNECTION, HeaderValue::from_static("close"));
-        }
-        response.headers_mut().insert(X_REQUEST_ID, id.into_header());
-        if without_body {
-            leave_body_out(&mut response);
-        }
-        let bytes = response.body().known_len().unwrap_or(0);
-        self.metrics.response_bytes(underway.op, bytes);
-        underway.answered(response.status());
-        if let Some(spending) = spending {
-            response = response.map(|body| body.charged_to(spending));
-        }
-        hand_over(response, side_by_side, activity)
     }
 }
 
@@ -311,13 +260,13 @@ impl Exchange<'_> {
         if !self.head.method.is_safe() && !matches!(resource, Resource::Key(_)) {
             kv::refuse_headers(&self.head.headers, &[IF_MATCH, IF_NONE_MATCH])?;
         }
-        // The largest of these have a place of their own, so that the others need not carry it.
+        // What else waits has a place of its own, so that requests for one key need not carry it.
         match resource {
             Resource::Key(at) => kv::answer(self, at).await,
-            Resource::Explain(at) => explain::answer(self, at).await,
+            Resource::Explain(at) => Box::pin(explain::answer(self, at)).await,
             Resource::Keys => Box::pin(scan::answer(self)).await,
             Resource::Export => Box::pin(export::answer(self)).await,
-            Resource::Batch => batch::answer(self).await,
+            Resource::Batch => Box::pin(batch::answer(self)).await,
             Resource::Txn => Box::pin(txn::answer(self)).await,
             Resource::Watch => Box::pin(watch::answer(self)).await,
             Resource::Health => health::health(self),
@@ -326,6 +275,35 @@ impl Exchange<'_> {
             Resource::OpenApi => openapi::answer(self),
             Resource::Seed(route) => Box::pin(seed::answer(self, route)).await,
             Resource::Nothing => Err(Problem::unknown_path()),
+        }
+    }
+
+    /// Makes a response of what the resource has said, counts it, and sees to what becomes of the connection.
+    fn conclude(self, answer: Result<Response<Body>, Problem>, activity: &Activity) -> Response<Body> {
+        let mut response = answer.unwrap_or_else(|problem| problem.into_response(&self.id));
+        // Of requests side by side one can end early without the others.
+        let is_alone = self.head.version < Version::HTTP_2;
+        let cut_short = is_alone && !matches!(self.body, RequestBody::Read);
+        if cut_short {
+            activity.cut_short();
+        }
+        if self.is_last {
+            activity.dismiss();
+        }
+        let headers = response.headers_mut();
+        if cut_short || (self.is_last && is_alone) {
+            headers.insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        headers.insert(X_REQUEST_ID, self.id.into_header());
+        if self.head.method == Method::HEAD && !is_alone {
+            leave_body_out(&mut response);
+        }
+        let bytes = response.body().known_len().unwrap_or(0);
+        self.front.metrics.response_bytes(self.underway.op, bytes);
+        self.underway.answered(response.status());
+        match self.spending {
+            Some(spending) => response.map(|body| body.charged_to(spending)),
+            None => response,
         }
     }
 
@@ -338,19 +316,11 @@ impl Exchange<'_> {
     /// not worth it, and one that the client waits to be asked for never comes.
     async fn drop_small_body(&mut self) {
         if let RequestBody::Unread(body) = &mut self.body
-            && body
-                .size_hint()
-                .upper()
-                .is_some_and(|bytes| bytes <= SMALL_BYTES as u64)
+            && body.announced.is_some_and(|bytes| bytes <= SMALL_BYTES as u64)
             && !self.head.headers.contains_key(EXPECT)
-            && body::read(
-                body,
-                self.head.version,
-                self.front.read_limits,
-                &self.front.budget,
-            )
-            .await
-            .is_ok()
+            && body::read(body, self.front.read_limits, &self.front.budget)
+                .await
+                .is_ok()
         {
             self.body = RequestBody::Read;
         }
@@ -366,7 +336,7 @@ impl Exchange<'_> {
         match &mut self.body {
             RequestBody::Read | RequestBody::Failed => Ok(Received::nothing()),
             RequestBody::Unread(body) => {
-                let received = body::read(body, self.head.version, limits, &self.front.budget).await;
+                let received = body::read(body, limits, &self.front.budget).await;
                 self.body = if received.is_ok() {
                     RequestBody::Read
                 } else {

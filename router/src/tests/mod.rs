@@ -22,6 +22,7 @@ mod operations;
 mod scans;
 mod seeds;
 mod side_by_side;
+mod streams;
 mod threads;
 mod unread;
 mod watch_limits;

@@ -134,6 +134,10 @@ enum Instead {
     Report(Report),
 }
 
+/// The one that `holdfast bench` has, for the clients of both systems.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     match run(&Args::parse()) {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,0 +1,50 @@
+//! The `Date` of an answer (RFC 9110, 6.6.1), which each thread writes out once a second.
+
+use std::cell::RefCell;
+use std::time::{Duration, UNIX_EPOCH};
+
+use holdfast_common::clock;
+use http::HeaderValue;
+
+/// The last second of the year 9999: the format has no later one, whatever a clock is set to.
+const LAST_SECOND: u64 = 253_402_300_799;
+
+thread_local! {
+    /// The second since the Unix epoch that was last asked for, and how it reads.
+    static LATEST: RefCell<(u64, HeaderValue)> = RefCell::new((0, text(0)));
+}
+
+/// The present, by the wall clock.
+pub(super) fn now() -> HeaderValue {
+    of(clock::wall_ms() / 1_000)
+}
+
+fn of(second: u64) -> HeaderValue {
+    LATEST.with_borrow_mut(|latest| {
+        if latest.0 != second {
+            *latest = (second, text(second));
+        }
+        latest.1.clone()
+    })
+}
+
+fn text(second: u64) -> HeaderValue {
+    let text = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(second.min(LAST_SECOND)));
+    // Letters and digits make a valid header.
+    let mut date = HeaderValue::try_from(text).unwrap_or_else(|_| HeaderValue::from_static(""));
+    // Not to be remembered: after a minute a connection would have sixty, and `h2` goes through all of them for each answer.
+    date.set_sensitive(true);
+    date
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn it_follows_the_clock_wherever_that_goes() {
+        assert_eq!(of(784_111_777), "Sun, 06 Nov 1994 08:49:37 GMT");
+        assert_eq!(of(u64::MAX), "Fri, 31 Dec 9999 23:59:59 GMT");
+        assert_eq!(of(784_111_778), "Sun, 06 Nov 1994 08:49:38 GMT");
+    }
+}
