@@ -56,6 +56,7 @@ load mixed 64 3 --no-load --clients-per-connection 64
 load ycsb-b 64 2
 load ycsb-b 64 3 --no-load --clients-per-connection 64
 load scan 16 4
+load get 64 2 --clients-per-connection 64 --value-size 4096 --keys 1000
 divide 8 64
 load put 64 8 --no-load --clients-per-connection 64
 load put 256 4 --no-load --clients-per-connection 64
