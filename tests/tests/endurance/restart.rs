@@ -40,7 +40,7 @@ async fn a_store_with_a_thousand_ranges_and_a_gibibyte_serves_within_seconds() -
     Ok(())
 }
 
-/// As after a power cut, no range has a leader. To elect them all takes longer than a client waits.
+/// As after a power cut, no range has a leader. To elect them all takes longer than a client waits. On two cores this needs a release.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn once_all_stores_are_started_no_request_fails_for_thousands_of_elections() -> anyhow::Result<()> {
     let stores = ["store-1", "store-2", "store-3"];
