@@ -21,12 +21,8 @@ use tokio_util::task::TaskTracker;
 
 use super::guarded::{Activity, Caller, Guarded, Patience};
 use super::upload::Upload;
-use super::{Front, http2};
+use super::{Ended, Front, MAX_HEAD_BYTES, http2};
 use crate::metrics::Rejection;
-
-/// Most bytes of a request's line and headers; more is answered with 431. A key may take three times 4 KiB, the bounds of a
-/// scan twice that and its cursor as much again.
-pub(super) const MAX_HEAD_BYTES: usize = 64 * 1024;
 
 /// Most bytes that a connection of HTTP/1 buffers in either direction.
 const MAX_BUFFER_BYTES: usize = 128 * 1024;
@@ -34,9 +30,6 @@ const MAX_BUFFER_BYTES: usize = 128 * 1024;
 /// What a client is told that finds every place taken.
 const NO_PLACE: &[u8] =
     b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\nretry-after: 1\r\ncontent-length: 0\r\n\r\n";
-
-/// Why a connection has ended early: for the log alone.
-pub(super) type Ended = Box<dyn std::error::Error + Send + Sync>;
 
 /// How clients are treated.
 #[derive(Clone, Copy, Debug)]

@@ -54,8 +54,8 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::body::ReadLimits;
 use self::body::{Body, Received, SMALL_BYTES};
 use self::budget::Budget;
+use self::guarded::Activity;
 pub(crate) use self::guarded::Patience;
-use self::guarded::{Activity, Answering};
 use self::permit::Leave;
 use self::problem::{Code, Problem};
 use self::request_id::{RequestId, RequestIds, X_REQUEST_ID};
@@ -68,6 +68,13 @@ use crate::metrics::{Metrics, Op, Rejection, Underway};
 use crate::places::Places;
 use crate::quota::Spending;
 use crate::sender::Sender;
+
+/// Most bytes of a request's line and headers; more is answered with 431. A key may take three times 4 KiB, the bounds of a
+/// scan twice that and its cursor as much again.
+const MAX_HEAD_BYTES: usize = 64 * 1024;
+
+/// Why a connection has ended early: for the log alone.
+type Ended = Box<dyn std::error::Error + Send + Sync>;
 
 /// Bounds on what clients may make the router do and hold.
 #[derive(Clone, Copy, Debug)]
@@ -139,14 +146,6 @@ fn leave_body_out(response: &mut Response<Body>) {
     if let Some(length) = body.known_len().filter(|length| *length > 0) {
         let headers = response.headers_mut();
         headers.entry(CONTENT_LENGTH).or_insert(length.into());
-    }
-}
-
-/// Gives an answer to the connection. A short one is as good as written; with a long one the request lasts until it is.
-fn hand_over(response: Response<Body>, answering: Answering) -> Response<Body> {
-    match response.body().is_long() {
-        true => response.map(|body| body.keeping(answering)),
-        false => response,
     }
 }
 
@@ -234,7 +233,10 @@ impl Front {
         async move {
             let answer = exchange.dispatch(activity).await;
             exchange.drop_small_body().await;
-            hand_over(exchange.conclude(answer, activity), answering)
+            // A short answer is as good as written; with a long one the request lasts until it is.
+            exchange
+                .conclude(answer, activity)
+                .map(|body| body.keeping(answering))
         }
     }
 }

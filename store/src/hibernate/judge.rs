@@ -203,7 +203,9 @@ pub(crate) fn seeks_leader(leaderless: Duration, lease: Duration, is_in_crowd: b
 /// Whether one that has `stood` so often, the last time so long `ago`, may do so again. The first tries often fail for a lease that is about to end, and
 /// follow at once; later ones leave more and more time, up to ten heartbeat intervals, for answers that a new try would make void.
 pub(crate) fn stands_again(stood: u32, ago: Duration, heartbeat: Duration) -> bool {
-    ago >= heartbeat * stood.saturating_sub(4).min(10)
+    const PROMPT_RETRIES: u32 = 4;
+    const MOST_INTERVALS: u32 = 10;
+    ago >= heartbeat * stood.saturating_sub(PROMPT_RETRIES).min(MOST_INTERVALS)
 }
 
 /// The place of voter `me` among those that may follow `leader`, ranges taking turns. Who does not vote comes last.

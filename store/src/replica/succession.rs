@@ -3,7 +3,8 @@
 //! openraft's followers wait for the lease to run out and then for an election timeout besides, each for a time drawn by
 //! lot, so that they seldom stand at once. A store knows more: it asks the others whether they live, once for all ranges,
 //! and the voters of a range have an order of succession. So the first heir stands when the lease is over, the second a
-//! moment later, and what openraft would do by itself remains for whatever this does not see.
+//! moment later, and what openraft would do by itself remains for whatever this does not see. In a crowd its timers are
+//! [held back](super::restraint), and whoever has no leader, or a silent one, stands this way, too.
 //!
 //! It is safe at any time: the candidate asks first whether it would be voted for, and neither it nor whoever it asks agrees
 //! before the lease that it gave the leader has run out by its own clock.

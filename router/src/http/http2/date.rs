@@ -42,6 +42,11 @@ mod tests {
     use super::*;
 
     #[test]
+    fn connections_are_told_not_to_remember_it() {
+        assert!(now().is_sensitive());
+    }
+
+    #[test]
     fn it_follows_the_clock_wherever_that_goes() {
         assert_eq!(of(784_111_777), "Sun, 06 Nov 1994 08:49:37 GMT");
         assert_eq!(of(u64::MAX), "Fri, 31 Dec 9999 23:59:59 GMT");

@@ -22,10 +22,9 @@ use h2::server::{Builder, SendResponse};
 use http::Request;
 
 use self::gathering::Gathering;
-use super::Front;
 use super::guarded::{Activity, Guarded};
-use super::listener::{Ended, MAX_HEAD_BYTES};
 use super::upload::Upload;
+use super::{Ended, Front, MAX_HEAD_BYTES};
 
 /// Most requests at a time on one connection.
 const MAX_STREAMS: u32 = 128;
