@@ -36,9 +36,8 @@ use crate::metrics::{self, Stall};
 
 /// Bytes that one commit carries at most, but for a larger single batch.
 const MAX_COMMIT_BYTES: usize = 8 << 20;
-/// Pending bytes that end the gathering, unless a quarter of their bound is less. A commit carries the notes of every range that was written to,
-/// however little: where those are many, small commits spend much of their time on notes.
-const ENOUGH_BYTES: usize = MAX_COMMIT_BYTES;
+/// Pending bytes that end the gathering, unless a quarter of their bound is less.
+const ENOUGH_BYTES: usize = 2 << 20;
 /// Rows retired under one hold of the lock, so that readers never wait long.
 const RETIRE_ROWS: usize = 64;
 
