@@ -61,7 +61,8 @@ divide 8 64
 load put 64 8 --no-load --clients-per-connection 64
 load put 256 4 --no-load --clients-per-connection 64
 divide 64 1024
-load put 256 8 --no-load --clients-per-connection 64
+load put 256 16 --no-load --clients-per-connection 64
+load get 256 3 --no-load --clients-per-connection 64
 
 # Counts are written by processes that end in order.
 kill -INT "$up"

@@ -16,11 +16,12 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use holdfast_common::ids::{RangeId, StoreId};
 use holdfast_common::key::Span;
+use holdfast_common::prefetch;
 use holdfast_common::proto::kv::Target;
 use holdfast_common::range::Descriptor;
+use smallvec::SmallVec;
 
 /// Where requests for the keys of [`Route::span`] go.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,7 +50,8 @@ impl Route {
 /// descriptor's span, and name as leader only a store with a replica.
 #[derive(Clone, Debug, Default)]
 pub struct RangeCache {
-    routes: BTreeMap<Bytes, Arc<Route>>,
+    /// A short start lies in the map itself: a search compares some twenty, and would wait for the memory of each.
+    routes: BTreeMap<SmallVec<[u8; 24]>, Arc<Route>>,
 }
 
 impl RangeCache {
@@ -59,7 +61,10 @@ impl RangeCache {
             .routes
             .range::<[u8], _>((Bound::Unbounded, Bound::Included(key)))
             .next_back()?;
-        route.span.contains(key).then_some(route)
+        // Whoever asks goes there next.
+        prefetch::ask_for(&*route.descriptor);
+        let end = &route.span.end()[..];
+        (end.is_empty() || key < end).then_some(route)
     }
 
     /// The route for the keys just before `end`, which is exclusive and empty for the end of the key space: where a
@@ -155,7 +160,7 @@ impl RangeCache {
     pub fn validate(&self) {
         let mut last: Option<&Route> = None;
         for (start, route) in &self.routes {
-            assert_eq!(start, route.span.start());
+            assert_eq!(start[..], route.span.start()[..]);
             assert!(
                 route.descriptor.span.covers(&route.span),
                 "a route lies within its range"
@@ -167,7 +172,7 @@ impl RangeCache {
             );
             if let Some(last) = last {
                 assert!(
-                    !last.span.end().is_empty() && last.span.end() <= start,
+                    !last.span.end().is_empty() && last.span.end() <= route.span.start(),
                     "routes do not overlap"
                 );
             }
@@ -210,7 +215,7 @@ impl RangeCache {
 
     /// Takes `hole` out of a route, leaving what lies on either side.
     fn cut_out(&mut self, old: &Arc<Route>, hole: &Span) {
-        self.routes.remove(old.span.start());
+        self.routes.remove(&old.span.start()[..]);
         let left = Span::new(old.span.start().clone(), hole.start().clone());
         let right = Span::new(hole.end().clone(), old.span.end().clone());
         if let Ok(span) = left
@@ -247,7 +252,8 @@ impl RangeCache {
     }
 
     fn put(&mut self, route: Route) {
-        self.routes.insert(route.span.start().clone(), Arc::new(route));
+        self.routes
+            .insert(SmallVec::from_slice(route.span.start()), Arc::new(route));
     }
 
     /// Joins the neighbouring pieces of one description into one route, so that a range has one leader.
@@ -259,7 +265,7 @@ impl RangeCache {
             }
             match &mut joined {
                 Some(route) if route.span.end() == piece.span.start() => {
-                    self.routes.remove(piece.span.start());
+                    self.routes.remove(&piece.span.start()[..]);
                     let Ok(span) = Span::new(route.span.start().clone(), piece.span.end().clone()) else {
                         continue;
                     };

@@ -1,3 +1,4 @@
+use bytes::Bytes;
 use holdfast_common::ids::ReplicaId;
 use holdfast_common::range::{Epoch, Replica, Role};
 use proptest::prelude::*;

@@ -271,6 +271,7 @@ impl RangeMachine {
             let keys = command.keys().map(|key| keys::record(key.as_bytes()));
             self.engine.fetch(keys.collect()).await;
         }
+        self.engine.look_ahead(command.keys());
         let state = self.state.as_mut().ok_or_else(|| uninitialised(self.identity))?;
         let before = state.last_revision;
         let applied = apply::apply(state, log_id.index, command, &self.engine).map_err(io::Error::other)?;

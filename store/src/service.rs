@@ -39,6 +39,9 @@ use crate::read::index::Waiting as WaitingRead;
 use crate::replica::Replica;
 use crate::trim;
 
+/// Most reads for which a connection has room ahead: it mostly brings as many as the last time.
+const EXPECTED_READS: usize = 64;
+
 /// What one socket read has brought so far.
 #[derive(Default)]
 struct Gathered {
@@ -109,6 +112,7 @@ impl StoreService {
     }
 
     fn gather(&self, conn: ConnId, replica: Arc<Replica>, read: WaitingRead) {
+        replica.footprint.ask_for();
         self.gathered.entry(conn).or_default().reads.push((replica, read));
     }
 
@@ -346,8 +350,10 @@ impl Service for StoreService {
             return;
         };
         let Gathered { reads, proposers } = std::mem::take(&mut *gathered);
+        gathered.reads.reserve(reads.len().min(EXPECTED_READS));
         drop(gathered);
         for replica in proposers {
+            let _run = replica.footprint.run();
             replica.propose();
         }
         if !reads.is_empty() {

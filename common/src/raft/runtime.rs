@@ -13,6 +13,11 @@ use openraft::AsyncRuntime;
 use openraft::async_runtime::Select4;
 use openraft_rt_tokio::{TokioInstant, TokioMutex, TokioRuntime};
 
+use crate::prefetch::Footprint;
+
+/// Most pieces of memory that are asked for when a task of a group gets its turn.
+const TASK_PIECES: usize = 80;
+
 /// Tokio as openraft sees it.
 #[derive(Debug)]
 pub struct Runtime(TokioRuntime);
@@ -35,7 +40,12 @@ impl AsyncRuntime for Runtime {
         T: Future + Send + 'static,
         T::Output: Send + 'static,
     {
-        TokioRuntime::spawn(future)
+        let (mut future, footprint) = (Box::pin(future), Footprint::<TASK_PIECES>::default());
+        TokioRuntime::spawn(poll_fn(move |context| {
+            footprint.ask_for();
+            let _run = footprint.run();
+            future.as_mut().poll(context)
+        }))
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

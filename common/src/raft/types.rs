@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::{self, Instant};
 use crate::ids::{ReplicaId, StoreId};
+use crate::prefetch;
 use crate::proto::kv::{self, WriteOutcome};
 use crate::raft::runtime::Runtime;
 
@@ -101,6 +102,14 @@ impl RaftTypeConfig for TypeConfig {
     where
         T: Send + 'static;
     type ErrorSource = BoxedErrorSource;
+
+    fn notes_memory() -> bool {
+        prefetch::is_learning()
+    }
+
+    fn uses_memory<T: ?Sized>(value: &T) {
+        prefetch::uses(value);
+    }
 }
 
 /// The handle of a group whose state machine is `SM`.

@@ -32,6 +32,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use fjall::AbstractTree as _;
 use holdfast_common::clock;
+use holdfast_common::key::Key;
 use holdfast_common::raft::lsm;
 use holdfast_common::raft::tables::Backlog;
 use tokio::sync::{oneshot, watch};
@@ -45,6 +46,7 @@ pub use view::{Rows, View};
 use committer::{Committer, Request, Shared};
 pub(crate) use hash::KeyHash;
 
+use crate::keys::RecordKey;
 use crate::metrics::{self, Cache};
 
 /// How an engine is opened.
@@ -160,6 +162,12 @@ impl Engine {
             shared.pace.note(begun.elapsed());
         }
         Ok(stored.map(Bytes::from))
+    }
+
+    /// The records of these keys are about to be [read](Self::get): asks for the memory of those that were written lately, all at once.
+    pub fn look_ahead<'a>(&self, keys: impl Iterator<Item = &'a Key>) {
+        let keys = keys.map(|key| RecordKey::new(key.as_bytes()));
+        self.0.shared.pending.read().look_ahead(keys);
     }
 
     /// Notes an error that says that the database can't be relied upon any more: see [`Engine::failure`].

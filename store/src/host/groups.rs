@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use holdfast_common::clock;
 use holdfast_common::ids::{RangeId, ReplicaId};
+use holdfast_common::prefetch;
 use holdfast_common::proto::raft::SnapshotHeader;
 use holdfast_common::raft::network::{Groups, Leader};
 use holdfast_common::raft::types::Raft;
@@ -22,6 +23,7 @@ impl Groups<RangeMachine> for Host {
         leader: Option<Leader>,
     ) -> Option<Arc<Raft<RangeMachine>>> {
         let running = self.replicas.get(&range)?;
+        prefetch::ask_for(&**running);
         if running.id != replica {
             return None;
         }

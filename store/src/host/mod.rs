@@ -20,6 +20,7 @@ use dashmap::DashMap;
 use futures::{StreamExt, TryStreamExt, stream};
 use holdfast_common::clock::{self, Instant};
 use holdfast_common::ids::{RangeId, ReplicaId};
+use holdfast_common::prefetch;
 use holdfast_common::proto::placement::StepError;
 use holdfast_common::raft::log::LogEngine;
 use holdfast_common::raft::network::{Outbound, RaftTimings};
@@ -196,7 +197,9 @@ impl Host {
 
     /// The replica of a range that runs here.
     pub(crate) fn replica(&self, range: RangeId) -> Option<Arc<Replica>> {
-        self.replicas.get(&range).map(|replica| replica.clone())
+        let replica = self.replicas.get(&range)?;
+        prefetch::ask_for(&**replica);
+        Some(replica.clone())
     }
 
     /// All replicas that run here.

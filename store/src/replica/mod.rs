@@ -30,6 +30,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use holdfast_common::clock::{self, Instant};
 use holdfast_common::ids::{RangeId, ReplicaId};
+use holdfast_common::prefetch::{self, Footprint};
 use holdfast_common::proto::kv;
 use holdfast_common::raft::network::{Horizon, Hush, Spares};
 use holdfast_common::raft::pledge::Pledge;
@@ -123,6 +124,8 @@ pub(crate) struct Replica {
     voting: Mutex<Option<(Arc<StoredMembership>, Voting)>>,
     /// What is asked of it.
     pub load: Meter,
+    /// The memory that it takes to answer a read, or to take a write in.
+    pub footprint: Footprint<15>,
     freshness: Freshness,
     retention: Mutex<Retention>,
     rest: Rest,
@@ -175,6 +178,7 @@ impl Replica {
             renounced_term: AtomicU64::new(0),
             voting: Mutex::default(),
             load: Meter::default(),
+            footprint: Footprint::default(),
             freshness: Freshness::default(),
             retention: Mutex::default(),
             rest: Rest::awake(&site.dormitory.crowd),
@@ -230,6 +234,7 @@ impl Replica {
 
     /// What is known about this replica's leadership at this moment.
     pub(crate) fn standing(&self) -> Standing {
+        prefetch::uses(&self.voting);
         let metrics = self.metrics.borrow_watched();
         let vote = &metrics.vote;
         Standing {

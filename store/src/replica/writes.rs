@@ -18,6 +18,7 @@ use futures::FutureExt;
 use holdfast_common::clock::{self, Instant};
 use holdfast_common::limits::MAX_ENTRY_BYTES;
 use holdfast_common::net::Reply;
+use holdfast_common::prefetch;
 use holdfast_common::proto;
 use holdfast_common::proto::kv::{Act, Error, ExplainedWrite, Mutation, WriteOutcome};
 use holdfast_common::proto::txn::TxnStep;
@@ -129,6 +130,8 @@ impl Replica {
 
     /// Proposes what waits, as far as entries in flight allow; or answers it, if another is to lead.
     pub(crate) fn propose(self: &Arc<Self>) {
+        prefetch::uses(&self.writes);
+        prefetch::uses(&*self.raft);
         if self.leaves_writes_to_others() {
             return self.turn_away(&Error::NotReady(
                 "the disk under the log of the range's leader hangs".to_owned(),
@@ -161,7 +164,9 @@ impl Replica {
     /// Answers what waits and nobody listens for any more.
     pub(crate) fn turn_away_late(&self, now: Instant) {
         let late = self.writes.lock().remove(|waiting| waiting.is_late(now));
-        answer_all(late, &late_error());
+        if !late.is_empty() {
+            answer_all(late, &late_error());
+        }
     }
 
     /// How many writes wait to be proposed.

@@ -94,7 +94,14 @@ fn leader(host: &Host, target: Target, write: &Write) -> Result<Arc<Replica>, Er
     let key = write.key.as_bytes();
     let replica = host.replica(target.range);
     let replica = replica.ok_or_else(|| missing(host, target, key))?;
-    let admitted = replica.admit_key(target, key)?;
+    may_propose(&replica, target, write)?;
+    Ok(replica)
+}
+
+fn may_propose(replica: &Replica, target: Target, write: &Write) -> Result<(), Error> {
+    replica.footprint.ask_for();
+    let _run = replica.footprint.run();
+    let admitted = replica.admit_key(target, write.key.as_bytes())?;
     if !replica.serves() {
         return Err(replica.refer());
     }
@@ -114,7 +121,7 @@ fn leader(host: &Host, target: Target, write: &Write) -> Result<Arc<Replica>, Er
     if bounds::takes_space(write) && replica.lacks_room() {
         return Err(Error::DiskFull);
     }
-    Ok(replica)
+    Ok(())
 }
 
 fn refuse(reply: Reply, error: Error) {

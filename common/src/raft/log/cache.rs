@@ -51,6 +51,10 @@ impl Budget {
 #[derive(Debug)]
 pub(super) struct Cache {
     entries: VecDeque<Cached>,
+    /// Index of the first of them, if there are any. This and the next spare a look at the oldest entry, which no processor's cache has.
+    first: u64,
+    /// None of them lies in more memory than this, bytes.
+    largest_block: usize,
     bytes: usize,
     budget: Arc<Budget>,
 }
@@ -84,6 +88,8 @@ impl Cache {
     pub(super) fn new(budget: Arc<Budget>) -> Self {
         Self {
             entries: VecDeque::new(),
+            first: 0,
+            largest_block: 0,
             bytes: 0,
             budget,
         }
@@ -91,12 +97,16 @@ impl Cache {
 
     /// Index of the oldest cached entry.
     pub(super) fn first(&self) -> Option<u64> {
-        self.entries.front().map(Cached::index)
+        (!self.entries.is_empty()).then_some(self.first)
     }
 
     /// Adds an entry whose command lies in a piece of memory of `block` bytes, with others of the same append.
     pub(super) fn push(&mut self, entry: Entry, block: usize) {
         let cached = Cached { entry, block };
+        if self.entries.is_empty() {
+            (self.first, self.largest_block) = (cached.index(), 0);
+        }
+        self.largest_block = self.largest_block.max(block);
         let cost = cached.cost();
         self.bytes += cost;
         self.budget.used.fetch_add(cost, Ordering::Relaxed);
@@ -127,8 +137,7 @@ impl Cache {
     /// Forgets the entries up to `index`, inclusive.
     pub(super) fn purge_to(&mut self, index: u64) {
         while self.entries.front().is_some_and(|first| first.index() <= index) {
-            let dropped = self.entries.pop_front();
-            self.forget(dropped);
+            self.forget_first();
         }
     }
 
@@ -137,14 +146,19 @@ impl Cache {
     pub(super) fn evict(&mut self, stored: u64) {
         let allowance = self.budget.allowance();
         while self.bytes > allowance && self.entries.front().is_some_and(|first| first.index() < stored) {
-            let dropped = self.entries.pop_front();
-            self.forget(dropped);
+            self.forget_first();
         }
-        if self.bytes <= allowance {
+        if self.bytes <= allowance && self.largest_block > allowance {
             // A block that is larger than all that is left has been cut. Smaller ones are not worth a copy.
             let cut = self.entries.iter_mut().take_while(|kept| kept.block > allowance);
             cut.for_each(Cached::leave_block);
         }
+    }
+
+    fn forget_first(&mut self) {
+        let dropped = self.entries.pop_front();
+        self.first = self.first.saturating_add(1);
+        self.forget(dropped);
     }
 
     fn forget(&mut self, dropped: Option<Cached>) {
@@ -205,6 +219,27 @@ mod tests {
         cache.truncate_from(0);
         assert_eq!(cache.first(), None);
         assert_eq!(budget.used.load(Ordering::Relaxed), 0);
+    }
+
+    #[test]
+    fn begins_anew_at_any_index_once_it_is_empty() {
+        let (_, mut cache) = filled(1 << 20, 1 << 20);
+        cache.purge_to(39);
+        (40..43).for_each(|index| cache.push(entry(index, 10), 10));
+        assert_eq!(indices(&cache, 41..42), [41]);
+        cache.truncate_from(30);
+        cache.push(entry(30, 10), 10);
+        assert_eq!(cache.first(), Some(30));
+    }
+
+    #[test]
+    fn what_is_left_of_a_large_block_lets_go_of_it() {
+        let (_, mut cache) = filled(1 << 20, 4000);
+        (15..25).for_each(|index| cache.push(entry(index, 1000), 10_000));
+        cache.push(entry(25, 10), 10);
+        cache.evict(26);
+        assert_eq!(cache.first(), Some(22));
+        assert!(cache.entries.iter().all(|kept| kept.block < 2000));
     }
 
     #[test]

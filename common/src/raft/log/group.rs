@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::clock;
+use crate::prefetch;
 use crate::raft::pledge::Pledge;
 use crate::raft::types::{Entry, LeaderId, LogId, TypeConfig, Vote};
 
@@ -47,6 +48,7 @@ pub(super) struct Group {
 impl Group {
     /// An error if the group or the whole log can no longer be used.
     pub(super) fn check(&self, state: &State) -> Result<(), Error> {
+        prefetch::uses(self);
         if let Some(error) = &self.unusable {
             return Err(error.clone());
         }

@@ -184,7 +184,7 @@ impl Shared {
             if let Some(purged) = state.purged {
                 self.database.forget(group, purged.index);
             }
-            Some((group, Known::Stored(state)))
+            Some((group, Known::Stored(Box::new(state))))
         };
         Ok(groups.filter_map(load).collect())
     }

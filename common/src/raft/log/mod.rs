@@ -157,7 +157,7 @@ struct Shared {
 /// A group of which something is in memory.
 enum Known {
     /// As it was found when the log was opened; nobody has asked for it yet.
-    Stored(State),
+    Stored(Box<State>),
     /// Somebody uses it, or did.
     Used(Weak<Group>),
 }
@@ -388,7 +388,7 @@ impl Shared {
     fn group(self: &Arc<Self>, id: GroupId, origin: Option<LogId>) -> Arc<Group> {
         let mut groups = self.groups.lock();
         let loaded = match groups.remove(&id) {
-            Some(Known::Stored(state)) => Ok(Some(state)),
+            Some(Known::Stored(state)) => Ok(Some(*state)),
             Some(Known::Used(used)) => {
                 if let Some(group) = used.upgrade() {
                     groups.insert(id, Known::Used(used));

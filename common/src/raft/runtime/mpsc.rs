@@ -16,6 +16,8 @@ use openraft::async_runtime::mpsc::{
 };
 use parking_lot::Mutex;
 
+use crate::prefetch;
+
 /// Places for messages that an empty queue keeps.
 const KEPT_PLACES: usize = 16;
 
@@ -140,6 +142,7 @@ struct Sending<'a, T> {
 
 impl<T> Sending<'_, T> {
     fn poll(&mut self, context: &Context<'_>) -> Poll<Result<(), SendError<T>>> {
+        prefetch::uses(self.shared);
         let mut queue = self.shared.queue.lock();
         if !queue.is_closed && !queue.admits(self.ticket) {
             queue.wait(&mut self.ticket, context.waker());
@@ -152,6 +155,7 @@ impl<T> Sending<'_, T> {
             return Poll::Ready(Err(SendError(message)));
         }
         queue.messages.push_back(message);
+        prefetch::uses(&queue.messages[0]);
         self.shared.has_messages.store(true, Ordering::Release);
         let receiver = self.shared.take_receiver(&mut queue);
         drop(queue);
@@ -230,6 +234,7 @@ impl<T> Receiver<T> {
     /// The next message. Without one, `waker` is left for whoever sends it or is the last to go.
     fn next(&mut self, waker: Option<&Waker>) -> Result<T, TryRecvError> {
         let shared = &*self.shared;
+        prefetch::uses(shared);
         // A core looks at several channels each time it wakes up, and most of them have nothing new.
         if !shared.has_messages.load(Ordering::Acquire) {
             let is_known = match waker {

@@ -16,6 +16,8 @@ use std::task::{Context, Poll, Waker};
 use openraft::async_runtime::watch::{RecvError, SendError, Watch, WatchReceiver, WatchSender};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
+use crate::prefetch;
+
 /// Versions are even while the channel has a sender.
 const CLOSED: usize = 1;
 const STEP: usize = 2;
@@ -45,6 +47,7 @@ struct Place {
 
 impl Place {
     fn is_set(&self) -> bool {
+        prefetch::uses(self);
         self.is_set.load(Ordering::SeqCst)
     }
 
@@ -111,6 +114,7 @@ impl<T> Shared<T> {
         }
         // Woken without the lock, since what a waker runs is not known here. For one waiter or none this allocates nothing.
         let waiting = self.waiting.lock();
+        prefetch::uses(&waiting[..]);
         let mut wakers = waiting.iter().filter_map(|place| place.take());
         let first = wakers.next();
         let others: Vec<Waker> = wakers.collect();
@@ -138,6 +142,7 @@ impl<T: Send + Sync> WatchSender<Latest, T> for Sender<T> {
     where
         F: FnOnce(&mut T) -> bool,
     {
+        prefetch::uses(&*self.0);
         let mut value = self.0.value.write();
         if !modify(&mut value) {
             return false;
@@ -205,6 +210,7 @@ impl<T> Receiver<T> {
 
     /// That there is a value that has not been seen, or that there will be none.
     fn news(&mut self) -> Option<Result<(), RecvError>> {
+        prefetch::uses(&self.shared.version);
         let version = self.shared.version.load(Ordering::SeqCst);
         if version & !CLOSED != self.seen {
             self.seen = version & !CLOSED;
@@ -220,6 +226,7 @@ impl<T: Send + Sync> WatchReceiver<Latest, T> for Receiver<T> {
     }
 
     fn borrow_watched(&self) -> Borrowed<'_, T> {
+        prefetch::uses(&self.shared.value);
         self.shared.value.read()
     }
 

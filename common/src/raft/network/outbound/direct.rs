@@ -23,6 +23,7 @@ use super::spares::{Duty, Spares};
 use crate::clock;
 use crate::ids::ReplicaId;
 use crate::net::{self, Caller};
+use crate::prefetch;
 use crate::proto::raft::Appended;
 use crate::raft::types::{Entry, Payload, TypeConfig};
 
@@ -100,6 +101,7 @@ impl DirectAppend<TypeConfig> for DirectLine {
 
 impl Standing {
     fn takes(&self) -> bool {
+        prefetch::uses(self);
         !self.is_late.load(Ordering::Relaxed)
             && !self.spares.leaves_alone(self.follower)
             && self.spares.duty(self.follower) != Duty::Spare

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 
 use crate::clock::Instant;
 use crate::ids::ReplicaId;
+use crate::prefetch;
 
 /// For how long after all rests were ended no other begins: there may be more to send than one append holds.
 const HURRY: Duration = Duration::from_millis(50);
@@ -81,12 +82,16 @@ impl Spares {
 
     /// Whether `follower` is left alone.
     pub fn leaves_alone(&self, follower: ReplicaId) -> bool {
+        prefetch::uses(&self.left_alone.any);
         self.left_alone.any.load(Ordering::Relaxed) && self.left_alone.who.lock().contains(&follower)
     }
 
     /// What `follower` is to its leader now.
     pub(super) fn duty(&self, follower: ReplicaId) -> Duty {
-        match &self.reserve.lock().who {
+        let reserve = self.reserve.lock();
+        prefetch::uses(&*self.reserve);
+        prefetch::uses(&reserve.who[..]);
+        match &reserve.who {
             who if who.contains(&follower) => Duty::Spare,
             who if who.is_empty() => Duty::Needed,
             _ => Duty::Covered,
