@@ -124,6 +124,8 @@ class Prometheus:
         storage = f"--storage.tsdb.path={running.dir / 'prometheus'}"
         running.start("prometheus", ["prometheus", f"--config.file={config}", listen, storage, "--log.level=warn"])
         until("Prometheus is ready", 30, lambda: get(f"{self.url}/-/ready"))
+        # Ready is five seconds before it scrapes, and what is counted before a series' first sample is in no rate.
+        until("every process was scraped", 60, lambda: len(self.ask("query", query="up == 1")["result"]) == len(targets))
 
     def ask(self, path, **parameters):
         try:
