@@ -153,7 +153,7 @@ sbom:
 pgo:
     bash deploy/pgo/take.sh
 
-# Where the time goes, by thread and function: `just profile get 256 1` for another load, as many clients, as many ranges (put, 64 and 8)
+# Where the time goes, by role and function: `just profile get 256 1` for another load, as many clients, as many ranges (put, 64 and 8)
 profile *args:
     cargo build --release
     bash bench/profile.sh "${CARGO_TARGET_DIR:-target}/release/holdfast" {{args}}

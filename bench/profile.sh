@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Where the time goes: a local cluster under load while perf samples the whole machine, then by thread, and by function for the
-# threads that took most. `bench/profile.sh HOLDFAST [workload [clients [ranges]]]`; `just profile` builds HOLDFAST first. Needs root and
-# Debian's package linux-perf. What was sampled stays in target/profile for `perf report`.
+# Where the time goes: a local cluster under load while perf samples the whole machine, then by role, and by function for the
+# roles that took most. `bench/profile.sh HOLDFAST [workload [clients [ranges]]]`; `just profile` builds HOLDFAST first. Needs root and
+# Debian's packages linux-perf and python3. What was sampled stays in target/profile for `perf report`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -26,7 +26,7 @@ up=$!
 curl --silent --fail --output /dev/null --retry 100 --retry-delay 1 --retry-all-errors "$router/ready"
 
 # The ranges that were asked for, and no others.
-"$holdfast" config set 'schedulers={"hot":false,"split_by_load":false}' --placement "$placement" >/dev/null
+"$holdfast" config set 'schedulers={"hot":false,"split_by_load":false,"merge":false}' --placement "$placement" >/dev/null
 keys=()
 for ((part = 1; part < ranges; part++)); do
     keys+=(--key "$(printf 'k%015d' $((part * 1000000000000000 / ranges)))")
@@ -44,10 +44,4 @@ perf record --freq 1999 --all-cpus --output "$out/perf.data" -- sleep "$seconds"
 wait "$bench"
 grep '│' "$work/bench.log"
 
-report() { perf report --input "$out/perf.data" --no-children --stdio "$@" 2>/dev/null | grep -vE '^(#|$)' || true; }
-printf '\nOf all processors, by process, thread and program\n'
-report --sort pid,comm,dso --percent-limit 0.5
-for thread in "$(basename "$holdfast")" raft-log holdfast-data; do
-    printf '\nOf the threads called %s\n' "$thread"
-    report --comm "$thread" --percentage relative --sort dso,sym --percent-limit 0.7 | head -50
-done
+python3 -B bench/shares.py "$out/perf.data" "$work/data/cluster.json" "$bench"
