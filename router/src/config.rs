@@ -9,6 +9,10 @@ use holdfast_common::tls::Files;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
+/// [`Limits::wave_wait_ms`] by default: a few times what a wave takes on busy stores nearby.
+pub(crate) const WAVE_WAIT_MS: u64 = 10;
+const MAX_WAVE_WAIT_MS: u64 = 25;
+
 /// The configuration of a router.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -89,6 +93,9 @@ pub struct Limits {
     /// Milliseconds that a store has to answer a first attempt before another replica is asked; it doubles after each
     /// attempt without an answer.
     pub attempt_timeout_ms: u64,
+    /// Most milliseconds that a write waits to leave with others, which it does only under load and while writes are answered sooner for
+    /// it; 0 for never, at most 25.
+    pub wave_wait_ms: u64,
     /// Milliseconds for which an `Idempotency-Key` is remembered, by the ranges.
     pub idempotency_window_ms: u64,
     /// Milliseconds for which the placement driver may be silent before a router that demands credentials turns every request
@@ -112,6 +119,7 @@ impl Default for Limits {
             body_timeout_ms: 60_000,
             idle_timeout_ms: 75_000,
             attempt_timeout_ms: 2_000,
+            wave_wait_ms: WAVE_WAIT_MS,
             idempotency_window_ms: 600_000,
             access_stale_ms: 900_000,
             shutdown_grace_ms: 10_000,
@@ -200,6 +208,10 @@ impl Config {
         let in_flight = limits.max_body_bytes_in_flight as u64;
         limit("max_body_bytes_in_flight", in_flight, in_flight >= value, || {
             format!("at least {value}, one value")
+        })?;
+        let wait = limits.wave_wait_ms;
+        limit("wave_wait_ms", wait, wait <= MAX_WAVE_WAIT_MS, || {
+            format!("at most {MAX_WAVE_WAIT_MS}")
         })?;
         let longest = MAX_DEADLINE.as_millis() as u64;
         let idle = limits.idle_timeout_ms;

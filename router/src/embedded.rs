@@ -37,6 +37,7 @@ pub use holdfast_common::key::{Key, Span};
 pub use holdfast_common::proto::kv::{Condition, Consistency, Record, Row, WriteOutcome};
 pub use holdfast_common::tls::Files;
 
+use crate::config::WAVE_WAIT_MS;
 use crate::directory::Directory;
 use crate::map_feed;
 use crate::metrics::Metrics;
@@ -59,6 +60,8 @@ pub struct Settings {
     pub timeout: Duration,
     /// How long a store has for a first attempt before another replica is asked; twice as much after each without an answer.
     pub attempt_timeout: Duration,
+    /// How long a write waits to leave with others at most, see [`Limits::wave_wait_ms`](crate::Limits::wave_wait_ms); zero for never.
+    pub wave_wait: Duration,
 }
 
 impl Settings {
@@ -70,6 +73,7 @@ impl Settings {
             tls: None,
             timeout: Duration::from_secs(10),
             attempt_timeout: Duration::from_secs(2),
+            wave_wait: Duration::from_millis(WAVE_WAIT_MS),
         }
     }
 }
@@ -139,7 +143,7 @@ impl Embedded {
             return Err(Error::NotApplied(format!("no map of the cluster from {members}")));
         }
         Ok(Self {
-            sender: Sender::new(directory, metrics, settings.attempt_timeout),
+            sender: Sender::new(directory, metrics, settings.attempt_timeout, settings.wave_wait),
             timeout: settings.timeout,
             _feed: feed,
         })

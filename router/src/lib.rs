@@ -12,6 +12,7 @@
 //! * `retry` decides what follows a failed attempt; no other place does. Pure.
 //! * `sessions` names writes, so that one can be sent twice and is applied once.
 //! * `sender` makes the attempts of one operation, and teaches the `directory` what stores refuse it with.
+//! * `waves` has writes leave together, while trials show that they are answered sooner for it.
 //! * `point` and `scan` are the operations; a scan walks range after range, a page at a time.
 //! * `cut` has all stores keep what they have at one moment, and reads it.
 //! * `txn` carries transactions out over any number of ranges, and deals with what others have left locked.
@@ -49,6 +50,7 @@ mod tests;
 mod txn;
 mod uplink;
 mod watch;
+mod waves;
 mod workers;
 
 use std::sync::Arc;

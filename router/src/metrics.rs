@@ -125,6 +125,7 @@ pub(crate) struct Metrics {
     connections: Gauge,
     watches: Gauge,
     watched_changes: Counter,
+    writes_in_waves: Counter,
     retries: Vec<Counter>,
     lookups: Vec<Counter>,
     rejections: Vec<Counter>,
@@ -161,6 +162,7 @@ impl Metrics {
             connections: gauge!("holdfast_router_connections"),
             watches: gauge!("holdfast_router_watches"),
             watched_changes: counter!("holdfast_router_watched_changes_total"),
+            writes_in_waves: counter!("holdfast_router_writes_in_waves_total"),
             retries: RETRY_REASONS.into_iter().map(retry).collect(),
             lookups: LOOKUPS.into_iter().map(lookup).collect(),
             rejections: REJECTIONS.into_iter().map(rejection).collect(),
@@ -261,6 +263,11 @@ impl Metrics {
     pub(crate) fn watching(&self) -> Watching {
         self.watches.increment(1.0);
         Watching(self.watches.clone())
+    }
+
+    /// A write is to leave with others.
+    pub(crate) fn joined_wave(&self) {
+        self.writes_in_waves.increment(1);
     }
 
     /// So many changes are about to be told to a watcher.

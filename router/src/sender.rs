@@ -24,6 +24,7 @@ use crate::range_cache::Route;
 use crate::retry::{self, Code, Decision, Failure, Refresh, Standing};
 use crate::sessions::Sessions;
 use crate::txn::{self, Transactions};
+use crate::waves::Waves;
 
 /// One operation on one range, in a form that can be sent to wherever its range turns out to be.
 pub(crate) trait Operation {
@@ -131,6 +132,7 @@ pub(crate) struct Sender {
     worker: usize,
     sessions: Arc<Sessions>,
     transactions: Arc<Transactions>,
+    waves: Arc<Waves>,
     metrics: Arc<Metrics>,
     attempt_timeout: Duration,
     /// Spreads reads that any replica may answer.
@@ -139,14 +141,20 @@ pub(crate) struct Sender {
 
 impl Sender {
     /// The sender of the first worker. It gives the first attempt of a request `attempt_timeout`, and twice as much after each that got no
-    /// answer in time.
-    pub(crate) fn new(directory: Arc<Directory>, metrics: Arc<Metrics>, attempt_timeout: Duration) -> Self {
+    /// answer in time. A write waits up to `wave_wait` to [leave with others](crate::waves).
+    pub(crate) fn new(
+        directory: Arc<Directory>,
+        metrics: Arc<Metrics>,
+        attempt_timeout: Duration,
+        wave_wait: Duration,
+    ) -> Self {
         Self {
             directory,
             worker: 0,
             sessions: Arc::new(Sessions::new()),
             // Who meets a lock that was left behind had better wait less than at a store that is silent.
             transactions: Arc::new(Transactions::new(attempt_timeout / 2)),
+            waves: Waves::new(wave_wait, metrics.clone()),
             metrics,
             attempt_timeout,
             turn: AtomicUsize::new(0),
@@ -156,19 +164,24 @@ impl Sender {
     /// The same for the worker with this number. All share their sessions, of which ranges remember few, and what they know of transactions.
     pub(crate) fn of(&self, worker: usize) -> Self {
         Self {
-            directory: self.directory.clone(),
             worker,
-            sessions: self.sessions.clone(),
-            transactions: self.transactions.clone(),
-            metrics: self.metrics.clone(),
-            attempt_timeout: self.attempt_timeout,
-            turn: AtomicUsize::new(0),
+            waves: self.waves.alike(),
+            ..self.another()
         }
     }
 
     /// Another one of the same worker, for what outlasts a request.
     pub(crate) fn another(&self) -> Self {
-        self.of(self.worker)
+        Self {
+            directory: self.directory.clone(),
+            worker: self.worker,
+            sessions: self.sessions.clone(),
+            transactions: self.transactions.clone(),
+            waves: self.waves.clone(),
+            metrics: self.metrics.clone(),
+            attempt_timeout: self.attempt_timeout,
+            turn: AtomicUsize::new(0),
+        }
     }
 
     /// The names of the writes that go through here.
@@ -319,6 +332,11 @@ impl Sender {
         course: &Course,
         deadline: Instant,
     ) -> Result<O::Answer, Failure> {
+        // A large write has little to share, and would hold the next wave up.
+        let _under_way = match O::WRITES && operation.lane() == Lane::Fast {
+            true => Some(self.waves.leave(deadline).await),
+            false => None,
+        };
         let request = operation.request(&choice.route);
         let deadline = self.attempt_deadline(course, deadline);
         let answered = choice

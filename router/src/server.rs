@@ -147,6 +147,7 @@ impl Router {
             self.directory.clone(),
             self.metrics.clone(),
             Duration::from_millis(limits.attempt_timeout_ms),
+            Duration::from_millis(limits.wave_wait_ms),
         );
         let last = sender.another();
         let front = Front::new(

@@ -26,6 +26,11 @@ pub const METRICS: &[Metric] = &[
         "Requests being served.",
     ),
     Metric::gauge("holdfast_router_connections", &[], "Clients connected."),
+    Metric::counter(
+        "holdfast_router_writes_in_waves_total",
+        &[],
+        "Attempts to write that waited to leave with others: nearly all while that has writes answered sooner, else only those of trials.",
+    ),
     Metric::gauge("holdfast_router_watches", &[], "Watches that go on."),
     Metric::counter(
         "holdfast_router_watched_changes_total",

@@ -103,7 +103,7 @@ async fn no_more_ranges_are_followed_than_there_are_streams_for() {
     let metrics = Arc::new(Metrics::new());
     let directory = Arc::new(Directory::new(vec![client], metrics.clone()));
     directory.learn_map(cluster.map());
-    let sender = Sender::new(directory, metrics, Duration::from_secs(2));
+    let sender = Sender::new(directory, metrics, Duration::from_secs(2), Duration::ZERO);
     let feeds = Arc::new(Semaphore::new(3));
     let begin = || {
         let plan = Plan {
