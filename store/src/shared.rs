@@ -149,12 +149,6 @@ impl SharedRange {
         &self.0.feed
     }
 
-    /// An entry was applied that gives records so long to live, or longer.
-    pub(crate) fn expires_in(&self, ttl_ms: u64) {
-        let applied_ms = self.0.view.read().last_revision.millis();
-        self.0.first_expiry.note(applied_ms.saturating_add(ttl_ms));
-    }
-
     /// What it is once its rows were loaded: nobody has looked through them yet, or knows what has changed in them.
     pub(crate) fn set(&self, view: RangeView) {
         // First: nobody may look for what changed in these bounds among what changed in others.

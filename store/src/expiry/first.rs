@@ -29,7 +29,7 @@ impl FirstExpiry {
     }
 
     /// Begins anew. To be called before the view is asked for in which it is looked for.
-    pub(super) fn forget(&self) {
+    pub(crate) fn forget(&self) {
         self.0.swap(NEVER, Ordering::AcqRel);
     }
 }

@@ -11,7 +11,7 @@
 //! **No gap.** A history is complete from its beginning on because every entry says from which revision it came ([`Changed`]): where that
 //! is not what the history has reached, something was missed, and it begins anew. And it begins in one of two ways. The first entry does it
 //! that is applied after the flag was set. Or a reader does, who has set the flag, then had a majority confirm what is committed, and
-//! waited until that was applied: the entry that was under way when he came, and may not have seen the flag, is behind him then.
+//! waited until that was applied: the entry, or run of them, that was under way when he came, and may not have seen the flag, is behind him then.
 
 mod changes;
 mod floors;
@@ -312,6 +312,20 @@ impl Feed {
         let history = state.kept.as_ref().and_then(|kept| kept.history.as_ref());
         let found = history.ok_or(Forgotten)?;
         Ok(found.read(&request.span, after, request.keys_only)?.told)
+    }
+}
+
+#[cfg(test)]
+impl Feed {
+    /// Has it remember what changes, and gives what tells how many changes that are since the range's birth; none if some were missed.
+    pub(crate) fn count_changes(&self) -> impl Fn() -> Option<usize> {
+        self.keep(&Feeds::new(64 << 20), clock::now() + WANTED);
+        move || {
+            let state = self.state.lock();
+            let history = state.kept.as_ref()?.history.as_ref()?;
+            let found = history.read(&Span::everything(), Revision::default(), true);
+            Some(found.ok()?.told.changes.len())
+        }
     }
 }
 

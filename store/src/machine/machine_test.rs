@@ -2,19 +2,21 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::Path;
 
 use bytes::Bytes;
-use futures::stream;
+use futures::future::BoxFuture;
 use holdfast_common::ids::SessionId;
-use holdfast_common::key::Key;
+use holdfast_common::key::{Key, Span};
 use holdfast_common::proto::kv::{Condition, Mutation};
-use holdfast_common::raft::types::{Entry, Node};
-use holdfast_common::range::{Epoch, Replica, Role};
+use holdfast_common::raft::types::{self, Entry, Membership, Node, Payload};
+use holdfast_common::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::revision::Revision;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use super::*;
-use crate::command::{Split, Write};
+use crate::apply::ChildSeed;
+use crate::command::{Absorb, Command, Split, Write};
 use crate::engine::Options;
+use crate::feed::Kept;
 use crate::killed_test::left_behind;
 
 /// A store with nothing but an engine, that writes down what it is told.
@@ -542,5 +544,7 @@ async fn the_middle_halves_the_bytes() {
     );
 }
 
-#[path = "machine_snapshot_test.rs"]
+#[path = "run_test.rs"]
+mod runs;
+#[path = "snapshot_test.rs"]
 mod snapshots;
