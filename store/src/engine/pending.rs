@@ -16,9 +16,14 @@ use crate::keys::{self, Interval};
 /// Counts batches; a batch is at most as new as a later one.
 pub(crate) type Sequence = u64;
 
+/// Batches that follow each other in the queue are joined up to this size, bytes. So the memory of a small one is used again while a cache has
+/// it, and the data thread finds rows side by side.
+const JOINED_BYTES: usize = 32 << 10;
+
 /// Visible writes that the database does not hold yet.
 pub(crate) struct Pending {
     overlay: Overlay,
+    /// Each with the number of the first of the batches that were joined in it.
     queue: VecDeque<(Sequence, Batch)>,
     last: Sequence,
 }
@@ -60,7 +65,10 @@ impl Pending {
         for row in batch.rows() {
             self.overlay.insert(row, self.last);
         }
-        self.queue.push_back((self.last, batch));
+        match self.queue.back_mut() {
+            Some((_, before)) if before.bytes() + batch.bytes() <= JOINED_BYTES => before.append(batch),
+            _ => self.queue.push_back((self.last, batch)),
+        }
     }
 
     /// The newest batch.
@@ -162,7 +170,10 @@ struct Version<'a> {
 
 impl Version<'_> {
     fn cmp_key(&self, other: &Self) -> Ordering {
-        (self.head.cmp(&other.head)).then_with(|| self.row.key[..].cmp(&other.row.key[..]))
+        match self.head.cmp(&other.head) {
+            Ordering::Equal if !self.head.is_whole() => self.row.key[..].cmp(&other.row.key[..]),
+            order => order,
+        }
     }
 }
 
@@ -171,15 +182,23 @@ impl Version<'_> {
 struct Head([u64; 3]);
 
 impl Head {
+    /// How many bytes of a key it has. One more tells the key's length, or that it is longer.
+    const BYTES: usize = 23;
+
+    fn is_whole(self) -> bool {
+        usize::from(self.0[2] as u8) <= Self::BYTES
+    }
+
     /// The key's first byte.
     fn first(self) -> u8 {
         self.0[0].to_be_bytes()[0]
     }
 
-    /// Big endian, filled up with zeroes: never orders two keys otherwise than their bytes do, but may call them equal.
+    /// Big endian, filled up with zeroes: never orders two keys otherwise than their bytes do, but may call long ones equal.
     fn of(key: &[u8]) -> Self {
-        let mut bytes = [0; 24];
-        let len = key.len().min(bytes.len());
+        let mut bytes = [0; Self::BYTES + 1];
+        let len = key.len().min(Self::BYTES);
+        bytes[Self::BYTES] = key.len().min(Self::BYTES + 1) as u8;
         bytes[..len].copy_from_slice(&key[..len]);
         let (words, _) = bytes.as_chunks::<8>();
         let mut head = [0; 3];
@@ -352,24 +371,23 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_is_bounded_and_in_order() {
+    fn a_drain_is_bounded_and_in_order_and_tells_exactly_how_far_it_goes() {
         let mut pending = Pending::new(0);
-        for value in ["1", "2", "3"] {
-            pending.write(batch(&[("a", Some(value))]));
+        for number in 1..=1_000 {
+            let mut batch = Batch::default();
+            batch.put(*b"a", number.to_string().into());
+            pending.write(batch);
         }
-        let mut drained = pending.drain(1);
-        assert_eq!(
-            (drained.upto, committed(&mut drained)),
-            (1, vec![("a", Some("1"))])
-        );
-        retire(&mut pending, &mut drained);
-        assert_eq!(pending.get(b"a"), Some(Some("3".into())));
-        let mut drained = pending.drain(usize::MAX);
-        assert_eq!(
-            (drained.upto, committed(&mut drained)),
-            (3, vec![("a", Some("3"))])
-        );
-        assert!(pending.is_drained());
+        let mut upto = 0;
+        while !pending.is_drained() {
+            assert_eq!(pending.get(b"a"), Some(Some("1000".into())));
+            let mut drained = pending.drain(1);
+            assert!(drained.bytes <= JOINED_BYTES && drained.upto > upto);
+            upto = drained.upto;
+            assert_eq!(committed(&mut drained), [("a", Some(&*upto.to_string()))]);
+            retire(&mut pending, &mut drained);
+        }
+        assert_eq!((upto, pending.get(b"a")), (1_000, None));
     }
 
     /// Keys that differ late, early, or in length alone.
