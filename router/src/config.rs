@@ -93,8 +93,8 @@ pub struct Limits {
     /// Milliseconds that a store has to answer a first attempt before another replica is asked; it doubles after each
     /// attempt without an answer.
     pub attempt_timeout_ms: u64,
-    /// Most milliseconds that a write waits to leave with others, which it does only under load and while writes are answered sooner for
-    /// it; 0 for never, at most 25.
+    /// Most milliseconds that a write waits to leave with others, at each attempt. It does so only under load: while writes are answered
+    /// sooner for it, and in short trials of whether they are; 0 for never, at most 25.
     pub wave_wait_ms: u64,
     /// Milliseconds for which an `Idempotency-Key` is remembered, by the ranges.
     pub idempotency_window_ms: u64,
@@ -286,6 +286,8 @@ mod tests {
             |config| config.limits.max_value_bytes = MAX_VALUE_BYTES + 1
         ));
         assert!(refused(|config| config.limits.max_body_bytes_in_flight = 1));
+        assert!(refused(|config| config.limits.wave_wait_ms = 26));
+        assert!(!refused(|config| config.limits.wave_wait_ms = 25));
         assert!(refused(|config| config.limits.idle_timeout_ms = 60_000));
     }
 }

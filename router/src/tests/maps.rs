@@ -7,7 +7,7 @@ use crate::directory::{Ask, Directory, Place};
 use crate::metrics::Metrics;
 
 /// A cluster of two ranges that meet at "m", the second led by store 2; and what knows all of it.
-async fn known() -> (Cluster, Directory) {
+pub(super) async fn known() -> (Cluster, Directory) {
     let cluster = Cluster::start().await;
     cluster.split("m", 2);
     let identity = PeerInfo::new(Role::Router, 0, "router-1");

@@ -27,6 +27,7 @@ mod threads;
 mod unread;
 mod watch_limits;
 mod watching;
+mod waves;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
