@@ -34,7 +34,7 @@ pub(super) enum Threads {
 
 impl Threads {
     /// Where nobody says how many. Threads that wake each other cost more than they bring on few processors; those that don't cost
-    /// nothing (docs/measurements.md).
+    /// little (docs/measurements.md).
     fn default_count(self) -> usize {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         match (self, processors) {

@@ -9,7 +9,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 use tokio::sync::mpsc::Sender;
 
-use super::plan::Spec;
+use super::plan::{Role, Spec};
+
+/// Where a router is told how many threads to have.
+const ROUTER_THREADS: &str = "HOLDFAST_ROUTER_THREADS";
 
 /// Most of a log that is read for an error message, bytes: logs grow for as long as the cluster lives.
 const TAIL_BYTES: u64 = 16 << 10;
@@ -36,6 +39,7 @@ pub(super) fn start(program: &Path, spec: &Spec, dir: &Path, ended: &Sender<Ende
     let mut child = Command::new(program)
         .args(&spec.command)
         .arg("--die-with-parent")
+        .envs(threads(spec.role))
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)
@@ -53,6 +57,14 @@ pub(super) fn start(program: &Path, spec: &Spec, dir: &Path, ended: &Sender<Ende
         let _ = ended.send(Ended { name, pid, status }).await;
     });
     Ok(pid)
+}
+
+/// What to add to a member's environment. By itself a router has a thread for each processor. Here the stores need half of those, and more threads
+/// would only send them smaller batches (docs/measurements.md). Whoever has said how many has the last word.
+fn threads(role: Role) -> Option<(&'static str, String)> {
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    let is_open = role == Role::Router && std::env::var_os(ROUTER_THREADS).is_none();
+    is_open.then(|| (ROUTER_THREADS, processors.div_ceil(2).to_string()))
 }
 
 /// Sends a signal to a process that may be gone already.
