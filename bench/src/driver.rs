@@ -13,7 +13,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::{runtime, time::timeout};
+use tokio::{runtime, time::sleep};
 
 use crate::{
     Error, Report,
@@ -170,21 +170,29 @@ impl Client {
         measured: Range<Instant>,
         recorder: Arc<Mutex<Recorder>>,
     ) -> Result<(), Error> {
+        // One timer for all requests: to put it off costs next to nothing.
+        let mut overdue = pin!(sleep(self.timeout));
         loop {
             let due = pace.next_due().await?;
             if due >= measured.end {
                 return Ok(());
             }
-            if Instant::now() >= measured.end {
+            let now = pace.present(due);
+            if now >= measured.end {
                 recorder.lock().unsent += pace.left_unsent(due, &measured);
                 return Ok(());
             }
             let operation = self.stream.next_operation();
             // In its place from the start: it has kilobytes, which would be copied twice.
             let performed = pin!(perform(&mut self.session, &mut self.stream, self.keys, operation));
-            let outcome = timeout(self.timeout, performed)
-                .await
-                .unwrap_or(Err(Failure::Timeout));
+            if let Some(deadline) = now.checked_add(self.timeout) {
+                overdue.as_mut().reset(deadline.into());
+            }
+            let outcome = tokio::select! {
+                biased;
+                outcome = performed => outcome,
+                () = &mut overdue => Err(Failure::Timeout),
+            };
             recorder
                 .lock()
                 .record(operation.into(), measured.contains(&due), due.elapsed(), outcome);

@@ -55,6 +55,14 @@ impl Pace {
         }
     }
 
+    /// The present, right after [`Self::next_due`] has told of `due`.
+    pub(crate) fn present(&self, due: Instant) -> Instant {
+        match self {
+            Self::Closed => due,
+            Self::Open(_) => Instant::now(),
+        }
+    }
+
     /// Requests due within `window` that are never sent if the run ends now, with the one due at `due` still to be sent. The
     /// closed loop leaves none, for there a request is due only by being sent.
     pub(crate) fn left_unsent(&self, due: Instant, window: &Range<Instant>) -> u64 {
