@@ -60,7 +60,7 @@ fn command(bytes: &Bytes) {
 
 fn stored(bytes: &Bytes) {
     let Ok(record) = record::decode(bytes) else { return };
-    let live = record::decode_live(bytes, 1_000).expect("a record");
+    let live = record::decode_live(bytes, || 1_000).expect("a record");
     let has_expired = record.expires_ms != 0 && record.expires_ms <= 1_000;
     assert_eq!(live, (!has_expired).then_some(record));
 }

@@ -290,11 +290,12 @@ impl Sender {
             false => None,
         };
         let request = operation.request(&choice.route);
-        let deadline = self.attempt_deadline(course, deadline);
+        let now = clock::now();
+        let deadline = self.attempt_deadline(course, now, deadline);
         let answered = choice
             .peers
             .of(self.worker, operation.lane())
-            .call(operation.method(), request, deadline)
+            .call_at(now, operation.method(), request, deadline)
             .await;
         let answer = answered.map_err(|error| transport_failure(choice, &error))?;
         match proto::decode::<Result<O::Answer, kv::Error>>(&answer) {
@@ -312,9 +313,9 @@ impl Sender {
     }
 
     /// By when an attempt that begins now has to be answered.
-    fn attempt_deadline(&self, course: &Course, deadline: Instant) -> Instant {
+    fn attempt_deadline(&self, course: &Course, now: Instant, deadline: Instant) -> Instant {
         let patience = self.attempt_timeout * (1 << course.unanswered.min(8));
-        deadline.min(clock::now() + patience)
+        deadline.min(now + patience)
     }
 
     /// Opens the stream by which `operation` is answered, and says by when its first item has to come.
@@ -326,7 +327,7 @@ impl Sender {
         deadline: Instant,
     ) -> Result<(ResponseStream, Instant), Failure> {
         let request = operation.request(&choice.route);
-        let deadline = self.attempt_deadline(course, deadline);
+        let deadline = self.attempt_deadline(course, clock::now(), deadline);
         let peer = choice.peers.of(self.worker, operation.lane());
         match peer.stream(operation.method(), request, deadline).await {
             Ok(items) => Ok((items, deadline)),

@@ -85,10 +85,10 @@ pub fn decode(stored: &Bytes) -> Result<kv::Record, Damage> {
     })
 }
 
-/// The record unless it has expired at `now_ms`: what a reader sees.
-pub fn decode_live(stored: &Bytes, now_ms: u64) -> Result<Option<kv::Record>, Damage> {
+/// The record unless it has expired at `now_ms`: what a reader sees. The time is asked for only if the record expires at all.
+pub fn decode_live(stored: &Bytes, now_ms: impl FnOnce() -> u64) -> Result<Option<kv::Record>, Damage> {
     let (header, length) = Header::read(stored)?;
-    if header.is_expired(now_ms) {
+    if header.expires_ms != 0 && header.is_expired(now_ms()) {
         return Ok(None);
     }
     Ok(Some(kv::Record {
@@ -127,9 +127,9 @@ mod tests {
     #[test]
     fn a_record_ceases_at_its_expiry() {
         let record = stored(1, 1_000, b"v");
-        assert!(decode_live(&record, 999).unwrap().is_some());
-        assert!(decode_live(&record, 1_000).unwrap().is_none());
-        assert!(decode_live(&stored(1, 0, b"v"), u64::MAX).unwrap().is_some());
+        assert!(decode_live(&record, || 999).unwrap().is_some());
+        assert!(decode_live(&record, || 1_000).unwrap().is_none());
+        assert!(decode_live(&stored(1, 0, b"v"), || u64::MAX).unwrap().is_some());
     }
 
     #[test]

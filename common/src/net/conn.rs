@@ -20,7 +20,7 @@ use super::error::CloseReason;
 use super::frame::{Decoder, Frame, FrameHeader, FrameKind, MAX_BODY_BYTES};
 use super::hello::{ClusterIdCell, MAX_HELLO_BYTES};
 use super::outbound::{Outbound, PushError};
-use crate::clock;
+use crate::clock::{self, Instant};
 
 /// Size of a read buffer: a socket read takes up to this much, more while a large body arrives.
 const READ_BUFFER_BYTES: usize = 64 * 1024;
@@ -52,8 +52,8 @@ impl Default for KeepAlive {
 
 /// One side's handling of the frames of a connection, on the task that reads them.
 pub(super) trait Endpoint {
-    /// Takes one frame. An error closes the connection.
-    fn frame(&self, frame: Frame) -> Result<(), CloseReason>;
+    /// Takes one frame, of those that were read together at `arrived`. An error closes the connection.
+    fn frame(&self, frame: Frame, arrived: Instant) -> Result<(), CloseReason>;
 
     /// All frames of one socket read were taken.
     fn read_done(&self) {}
@@ -147,12 +147,11 @@ impl Wire {
         reader: &mut FrameReader<R>,
         endpoint: &impl Endpoint,
     ) -> Result<(), CloseReason> {
-        let mut any = false;
+        let mut arrived = None;
         while let Some(frame) = reader.decoder.decode(&mut reader.buffer)? {
-            any = true;
-            endpoint.frame(frame)?;
+            endpoint.frame(frame, *arrived.get_or_insert_with(clock::now))?;
         }
-        if any {
+        if arrived.is_some() {
             endpoint.read_done();
         }
         Ok(())
@@ -336,7 +335,7 @@ mod tests {
     struct Sink;
 
     impl Endpoint for Sink {
-        fn frame(&self, _frame: Frame) -> Result<(), CloseReason> {
+        fn frame(&self, _frame: Frame, _arrived: Instant) -> Result<(), CloseReason> {
             Ok(())
         }
     }

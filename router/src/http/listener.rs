@@ -180,7 +180,9 @@ async fn connection(socket: Socket, caller: Caller, shared: &Shared) {
 async fn http1(socket: Guarded, activity: &Arc<Activity>, shared: &Shared) -> hyper::Result<()> {
     let service = service_fn(|request: Request<Incoming>| {
         let (head, body) = request.into_parts();
-        let served = shared.front.serve(head, Upload::of_http1(body), activity);
+        let served = shared
+            .front
+            .serve(head, Upload::of_http1(body), activity, clock::now());
         served.map(Ok::<_, Infallible>)
     });
     // No `pipeline_flush`: with it hyper never writes an answer to headers that it refuses (hyper 1.12).

@@ -41,7 +41,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_common::access::Principal;
-use holdfast_common::clock::{self, Instant};
+use holdfast_common::clock::Instant;
 use holdfast_common::net::server::MAX_STREAMS;
 use holdfast_common::origin;
 use holdfast_common::proto::kv::Once;
@@ -209,15 +209,15 @@ impl Front {
         }
     }
 
-    /// Answers a request. Not an `async fn`, which would carry its arguments twice: there is one of these for each request under way.
+    /// Answers a request that came at `started`. Not an `async fn`, which would carry its arguments twice: there is one of these for each request under way.
     fn serve<'a>(
         self: &'a Arc<Self>,
         head: Parts,
         body: Option<Upload>,
         activity: &'a Arc<Activity>,
+        started: Instant,
     ) -> impl Future<Output = Response<Body>> + use<'a> {
         let answering = activity.begin();
-        let started = clock::now();
         let mut exchange = Exchange {
             front: self,
             id: self.request_ids.name(&head.headers),

@@ -1,5 +1,6 @@
 //! Requests that share a connection of HTTP/2, and with it a task.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -75,4 +76,17 @@ async fn an_upload_of_unknown_length_may_be_longer_than_its_window_and_end_in_tr
     upload.send_trailers(HeaderMap::new()).expect("sent");
     assert_eq!(answer.await.expect("an answer").status(), 201);
     assert!(other.get("/v1/kv/k").await.body == value);
+}
+
+#[tokio::test]
+async fn each_answer_has_the_date_and_a_name_of_its_own() {
+    let (_cluster, router, _) = start().await;
+    let client = reluctant(&router, 1 << 16).await;
+    let mut names = HashSet::new();
+    for _ in 0..3 {
+        let answer = ask(&client, Request::head("http://router/health")).await.await;
+        let headers = answer.expect("an answer").into_parts().0.headers;
+        assert_ne!(headers["date"], "Thu, 01 Jan 1970 00:00:00 GMT");
+        assert!(names.insert(headers["x-request-id"].as_bytes().to_vec()));
+    }
 }

@@ -64,7 +64,7 @@ impl Page {
             return Ok(false);
         }
         self.visited += 1;
-        let Some(mut record) = record::decode_live(stored, self.now_ms)? else {
+        let Some(mut record) = record::decode_live(stored, || self.now_ms)? else {
             return Ok(true);
         };
         if self.keys_only {

@@ -121,7 +121,7 @@ fn get(replica: &Replica, request: &GetRequest, mut staleness_ms: u64) -> Result
         // Of a replica that was stopped the rows may be gone.
         None if replica.is_stopped() => return Err(stopping()),
         None => None,
-        Some(stored) => record::decode_live(&stored, Site::expiry_now_ms(last_revision_ms))
+        Some(stored) => record::decode_live(&stored, || Site::expiry_now_ms(last_revision_ms))
             .map_err(|damage| replica.engine_failed(damage))?,
     };
     Ok(GetAnswer { record, staleness_ms })

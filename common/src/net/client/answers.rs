@@ -4,12 +4,13 @@ use bytes::Bytes;
 
 use super::conn::{ClientConn, Phase};
 use super::pending::{Entry, Waiter};
+use crate::clock::Instant;
 use crate::net::conn::Endpoint;
 use crate::net::error::{CloseReason, Error, ErrorCode};
 use crate::net::frame::{Frame, FrameHeader, FrameKind};
 
 impl Endpoint for ClientConn {
-    fn frame(&self, frame: Frame) -> Result<(), CloseReason> {
+    fn frame(&self, frame: Frame, _arrived: Instant) -> Result<(), CloseReason> {
         let Frame { header, body } = &frame;
         let id = header.request_id;
         match header.kind {

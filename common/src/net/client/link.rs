@@ -66,8 +66,16 @@ impl Link {
     }
 
     /// Sends a call, or fails it. Tells the connection and the id that it went by.
-    pub(super) fn submit(self: &Arc<Self>, mut call: NewCall) -> Option<(Arc<ClientConn>, u64)> {
-        let now = clock::now();
+    pub(super) fn submit(self: &Arc<Self>, call: NewCall) -> Option<(Arc<ClientConn>, u64)> {
+        self.submit_at(clock::now(), call)
+    }
+
+    /// The same for who has just read the clock.
+    pub(super) fn submit_at(
+        self: &Arc<Self>,
+        now: Instant,
+        mut call: NewCall,
+    ) -> Option<(Arc<ClientConn>, u64)> {
         if let Err(error) = check(&call, now) {
             call.waiter.finish(Err(error));
             return None;

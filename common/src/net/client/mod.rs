@@ -28,7 +28,7 @@ use super::conn::KeepAlive;
 use super::error::{CloseReason, Error};
 use super::hello::{ClusterIdCell, PeerInfo};
 use super::leases::Leases;
-use crate::clock::Instant;
+use crate::clock::{self, Instant};
 use crate::tls::Tls;
 
 /// Which connection to a peer a call takes: each lane is a socket of its own, so that a snapshot on one does not
@@ -169,7 +169,7 @@ impl Client {
 
     /// Sends a request and answers with its response. See [`Peer::call`].
     pub fn call(&self, addr: &str, lane: Lane, method: u16, body: Bytes, deadline: Instant) -> Call {
-        call_on(&self.link(addr, lane), method, body, deadline)
+        call_on(&self.link(addr, lane), clock::now(), method, body, deadline)
     }
 
     /// Opens a stream. See [`Peer::stream`].
@@ -251,7 +251,12 @@ impl Peer {
     /// Sends a request and answers with its response. The request is queued now, before the future is first polled, so
     /// the order of calls is the order on the wire. Dropping the future does not take the request back.
     pub fn call(&self, method: u16, body: Bytes, deadline: Instant) -> Call {
-        call_on(&self.link, method, body, deadline)
+        self.call_at(clock::now(), method, body, deadline)
+    }
+
+    /// Like [`call`](Self::call), for who has just read the clock: the peer is told how long it is from `now` to the deadline.
+    pub fn call_at(&self, now: Instant, method: u16, body: Bytes, deadline: Instant) -> Call {
+        call_on(&self.link, now, method, body, deadline)
     }
 
     /// Like [`call`](Self::call), with a function that takes the outcome, which saves waking a task. It runs on the
@@ -296,14 +301,15 @@ impl Peer {
     }
 }
 
-fn call_on(link: &Arc<Link>, method: u16, body: Bytes, deadline: Instant) -> Call {
+fn call_on(link: &Arc<Link>, now: Instant, method: u16, body: Bytes, deadline: Instant) -> Call {
     let (sender, answer) = oneshot::channel();
-    link.submit(NewCall {
+    let call = NewCall {
         method,
         body,
         deadline,
         waiter: Waiter::Call(sender),
-    });
+    };
+    link.submit_at(now, call);
     Call {
         answer,
         addr: link.addr().clone(),

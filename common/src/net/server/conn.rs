@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::reply::{Flow, Reply};
 use super::{Arrival, ConnId, Context, Request};
-use crate::clock;
+use crate::clock::{self, Instant};
 use crate::net::conn::{Endpoint, Ends, FrameReader, Wire};
 use crate::net::error::{CloseReason, ErrorCode};
 use crate::net::frame::{Frame, FrameHeader, FrameKind};
@@ -270,7 +270,7 @@ impl ServerConn {
         Ok(())
     }
 
-    fn request(self: &Arc<Self>, frame: Frame) {
+    fn request(self: &Arc<Self>, frame: Frame, arrived: Instant) {
         let Frame { header, body } = frame;
         if let Err((code, message)) = self.admit_request(&header, body.len()) {
             return self
@@ -279,7 +279,6 @@ impl ServerConn {
         }
         self.requests.fetch_add(1, Ordering::Relaxed);
         self.request_bytes.fetch_add(body.len(), Ordering::Relaxed);
-        let arrived = clock::now();
         let left = Duration::from_millis(u64::from(header.deadline_ms));
         let reply = Reply::new(self.clone(), header.request_id, body.len());
         let request = Request {
@@ -373,10 +372,10 @@ impl Session {
 }
 
 impl Endpoint for Session {
-    fn frame(&self, frame: Frame) -> Result<(), CloseReason> {
+    fn frame(&self, frame: Frame, arrived: Instant) -> Result<(), CloseReason> {
         let request_id = frame.header.request_id;
         match frame.header.kind {
-            FrameKind::Request => self.0.request(frame),
+            FrameKind::Request => self.0.request(frame, arrived),
             FrameKind::Credit => self.0.credit(request_id, &frame.body)?,
             FrameKind::Cancel => {
                 if let Some(flow) = self.0.streams.lock().remove(&request_id) {

@@ -10,22 +10,26 @@ use http::HeaderValue;
 const LAST_SECOND: u64 = 253_402_300_799;
 
 thread_local! {
-    /// The second since the Unix epoch that was last asked for, and how it reads.
+    /// The second since the Unix epoch that was last seen, and how it reads.
     static LATEST: RefCell<(u64, HeaderValue)> = RefCell::new((0, text(0)));
 }
 
-/// The present, by the wall clock.
-pub(super) fn now() -> HeaderValue {
-    of(clock::wall_ms() / 1_000)
+/// Looks at the wall clock. To be called by each task that goes on to answer.
+pub(super) fn keep_up() {
+    set(clock::wall_ms() / 1_000);
 }
 
-fn of(second: u64) -> HeaderValue {
+/// The present, as of this thread's last [look](keep_up).
+pub(super) fn now() -> HeaderValue {
+    LATEST.with_borrow(|(_, date)| date.clone())
+}
+
+fn set(second: u64) {
     LATEST.with_borrow_mut(|latest| {
         if latest.0 != second {
             *latest = (second, text(second));
         }
-        latest.1.clone()
-    })
+    });
 }
 
 fn text(second: u64) -> HeaderValue {
@@ -48,6 +52,10 @@ mod tests {
 
     #[test]
     fn it_follows_the_clock_wherever_that_goes() {
+        let of = |second| {
+            set(second);
+            now()
+        };
         assert_eq!(of(784_111_777), "Sun, 06 Nov 1994 08:49:37 GMT");
         assert_eq!(of(u64::MAX), "Fri, 31 Dec 9999 23:59:59 GMT");
         assert_eq!(of(784_111_778), "Sun, 06 Nov 1994 08:49:38 GMT");

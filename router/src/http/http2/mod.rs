@@ -19,6 +19,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use h2::RecvStream;
 use h2::server::{Builder, SendResponse};
+use holdfast_common::clock::{self, Instant};
 use http::Request;
 
 use self::gathering::Gathering;
@@ -70,10 +71,15 @@ impl Connection<'_> {
             if dismissed.as_mut().poll(context).is_ready() {
                 protocol.graceful_shutdown();
             }
+            // The clocks are read once for all requests of a turn.
+            let mut came = None;
+            date::keep_up();
             // To accept is also what reads, and what writes the answers of the last turn.
             while requests.len() < MAX_HELD {
                 match protocol.poll_accept(context)? {
-                    Poll::Ready(Some((request, reply))) => requests.push(self.stream(request, reply)),
+                    Poll::Ready(Some((request, reply))) => {
+                        requests.push(self.stream(request, reply, *came.get_or_insert_with(clock::now)))
+                    }
                     Poll::Ready(None) => return Poll::Ready(Ok(())),
                     Poll::Pending => break,
                 }
@@ -94,10 +100,11 @@ impl Connection<'_> {
         &self,
         request: Request<RecvStream>,
         mut reply: SendResponse<Bytes>,
+        came: Instant,
     ) -> impl Future<Output = ()> {
         let (head, body) = request.into_parts();
         let body = Upload::of_http2(body, &head.headers);
-        let mut served = Box::pin(self.front.serve(head, body, self.activity));
+        let mut served = Box::pin(self.front.serve(head, body, self.activity, came));
         async move {
             let response = tokio::select! {
                 biased;
