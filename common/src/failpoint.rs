@@ -36,7 +36,7 @@ steps! {
     DataWritten = "data-written",
     /// The data is synced, and nobody was told.
     DataSynced = "data-synced",
-    /// An entry is applied, and its proposer was not answered.
+    /// An entry is applied, or a run of them, and its proposer was not answered.
     EntryApplied = "entry-applied",
     /// A child's place is free, and nothing of the split is written.
     SplitPrepared = "split-prepared",

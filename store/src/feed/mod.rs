@@ -10,7 +10,7 @@
 //!
 //! **No gap.** A history is complete from its beginning on because every entry says from which revision it came ([`Changed`]): where that
 //! is not what the history has reached, something was missed, and it begins anew. And it begins in one of two ways. The first entry does it
-//! that is applied after the flag was set. Or a reader does, who has set the flag, then had a majority confirm what is committed, and
+//! that is applied after the flag was set, and ends its run. Or a reader does, who has set the flag, then had a majority confirm what is committed, and
 //! waited until that was applied: the entry, or run of them, that was under way when he came, and may not have seen the flag, is behind him then.
 
 mod changes;

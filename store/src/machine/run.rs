@@ -9,11 +9,13 @@
 
 use bytes::Bytes;
 use holdfast_common::key::Key;
+use holdfast_common::proto::kv::Mutation;
+use holdfast_common::proto::txn::TxnStep;
 use holdfast_common::raft::types::LogId;
 use smallvec::SmallVec;
 
 use crate::apply::Reads;
-use crate::command::Command;
+use crate::command::{Command, Write};
 use crate::engine::{self, Batch};
 
 /// Most keys that a run of several entries names: each is looked for among the rows of those before it, one by one.
@@ -31,9 +33,16 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// Whether it stays within its bounds with an entry of so many bytes. One for which an empty run has no room is a run by itself.
+    /// Whether an entry of so many bytes may join it. One for which an empty run has no room is a run by itself.
     pub(super) fn has_room_for(&self, command: &Command, bytes: usize) -> bool {
-        self.bytes + bytes <= MAX_BYTES && self.keys + keys_of(command) <= MAX_KEYS
+        !self.ends_in_locks() && self.bytes + bytes <= MAX_BYTES && self.keys + keys_of(command) <= MAX_KEYS
+    }
+
+    /// Locks are made known before what follows them is written: a [scan](crate::read::scan) that finds part of a transaction counts on having
+    /// heard of those on the rest.
+    fn ends_in_locks(&self) -> bool {
+        let locks = |write: &Write| matches!(write.mutation, Mutation::Step(TxnStep::Lock(_)));
+        matches!(self.entries.last(), Some((_, Command::Writes { writes, .. })) if writes.iter().any(locks))
     }
 
     pub(super) fn push(&mut self, log_id: LogId, command: Command, bytes: usize) {

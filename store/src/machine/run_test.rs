@@ -89,3 +89,17 @@ fn a_run_is_bounded_in_keys_and_in_bytes() {
     );
     assert_eq!(entries_of(1, 10_000), 3);
 }
+
+#[test]
+fn nothing_follows_locks_in_their_run() {
+    let decoded = |entry: Entry| match entry.payload {
+        Payload::Normal(command) => Command::decode(&command.0).unwrap(),
+        other => panic!("{other:?}"),
+    };
+    let (plain, locking) = (decoded(put(1, "a", "1")), decoded(snapshots::transactions(2)));
+    let mut run = Run::default();
+    run.push(birth_log_id(), plain.clone(), 100);
+    assert!(run.has_room_for(&locking, 100));
+    run.push(birth_log_id(), locking, 100);
+    assert!(!run.has_room_for(&plain, 100));
+}

@@ -214,7 +214,7 @@ async fn a_crash_after_an_install_finds_it_done() {
 }
 
 /// Locks a key for one transaction, and commits another that has a key to write in another range.
-fn transactions(index: u64) -> Entry {
+pub(super) fn transactions(index: u64) -> Entry {
     let key = |name: &str| Key::new(name.to_owned()).unwrap();
     let id = |router| TxnId {
         begun: Revision(1),
