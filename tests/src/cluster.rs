@@ -106,6 +106,8 @@ impl Cluster {
         let mut launcher = Command::new(&self.program)
             .arg("up")
             .env("FAILPOINTS", self.options.faults)
+            // Whatever the machine: what threads share is to be under test, too.
+            .env("HOLDFAST_ROUTER_THREADS", "2")
             .envs(self.options.environment.iter().copied())
             .arg("--data-dir")
             .arg(self.dir())
