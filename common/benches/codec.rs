@@ -79,7 +79,7 @@ fn decode_write(bencher: Bencher) {
 #[divan::bench]
 fn encode_answer(bencher: Bencher) {
     let message = answer();
-    bencher.bench(|| proto::encode_sized(black_box(&message), 160));
+    bencher.bench(|| proto::encode(black_box(&message)));
 }
 
 #[divan::bench]

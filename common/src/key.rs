@@ -31,7 +31,7 @@ pub enum Error {
 
 /// A user key: 1 to [`MAX_KEY_BYTES`] arbitrary bytes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "Bytes", into = "Bytes")]
+#[serde(try_from = "Bytes")]
 pub struct Key(Bytes);
 
 impl Key {

@@ -5,7 +5,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use holdfast_common::ids::{RangeId, StoreId};
+use holdfast_common::ids::{IdHash, RangeId, StoreId};
 use holdfast_common::key::Span;
 use holdfast_common::net::{Client, Lane, Peer};
 use holdfast_common::proto::kv;
@@ -132,7 +132,7 @@ pub(crate) struct Directory {
 #[derive(Default)]
 struct Known {
     ranges: RangeCache,
-    stores: HashMap<StoreId, Arc<Peers>>,
+    stores: HashMap<StoreId, Arc<Peers>, IdHash>,
 }
 
 impl Directory {

@@ -1,11 +1,12 @@
 //! Operations that go by one key: reading it, writing or removing it, and what the range of a transaction's smallest key does of it.
 
 use bytes::Bytes;
+use holdfast_common::ids::RangeId;
 use holdfast_common::key::Key;
 use holdfast_common::net::Lane;
 use holdfast_common::proto::kv::{
-    Act, Condition, Consistency, GetAnswer, GetRequest, Mutation, Once, OnceRequest, Txn, WriteOutcome,
-    WriteRequest,
+    Act, Condition, Consistency, GetAnswer, GetRequest, Mutation, Once, OnceRequest, Target, Txn,
+    WriteOutcome, WriteRequest,
 };
 use holdfast_common::proto::txn::TxnStep;
 use holdfast_common::proto::{self, method};
@@ -17,9 +18,6 @@ use crate::sessions::{Sessions, Ticket};
 
 /// A value from this size on, bytes, takes the bulk lane, so that small requests do not wait behind it.
 const BULK_BYTES: usize = 64 * 1024;
-
-/// Bytes of a request beside its key and value, at most.
-const ENVELOPE_BYTES: usize = 64;
 
 /// What a reader asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,19 +43,31 @@ impl Freshness {
 
 /// Reads a key.
 pub(crate) struct Get {
-    key: Key,
-    consistency: Consistency,
+    /// Its target is that of the last attempt.
+    request: GetRequest,
     ask: Ask,
 }
 
 impl Get {
     /// A read of `key` through `sender`.
     pub(crate) fn new(sender: &Sender, key: Key, consistency: Consistency) -> Self {
+        let target = Target {
+            range: RangeId(0),
+            bounds: 0,
+        };
         Self {
-            key,
-            consistency,
+            request: GetRequest {
+                target,
+                consistency,
+                key,
+            },
             ask: sender.ask_for(consistency),
         }
+    }
+
+    /// The same read, of the leader: for when a replica has turned out to be too stale.
+    pub(crate) fn make_linearizable(&mut self) {
+        (self.request.consistency, self.ask) = (Consistency::Linearizable, Ask::Leader);
     }
 }
 
@@ -66,7 +76,7 @@ impl Operation for Get {
     const WRITES: bool = false;
 
     fn place(&self) -> Place<'_> {
-        Place::At(self.key.as_bytes())
+        Place::At(self.request.key.as_bytes())
     }
 
     fn method(&self) -> u16 {
@@ -82,12 +92,8 @@ impl Operation for Get {
     }
 
     fn request(&mut self, route: &Route) -> Bytes {
-        let request = GetRequest {
-            target: route.target(),
-            consistency: self.consistency,
-            key: self.key.clone(),
-        };
-        proto::encode_sized(&request, self.key.as_bytes().len() + ENVELOPE_BYTES)
+        self.request.target = route.target();
+        proto::encode(&self.request)
     }
 }
 
@@ -181,13 +187,11 @@ impl Operation for Write<'_> {
 
     fn request(&mut self, route: &Route) -> Bytes {
         let request = self.write_request(route);
-        let size = self.key.as_bytes().len() + self.value_len() + ENVELOPE_BYTES;
         match &self.once {
-            None => proto::encode_sized(&request, size),
+            None => proto::encode(&request),
             Some(once) => {
                 let (write, once) = (request, once.clone());
-                let size = size + ENVELOPE_BYTES + once.token.len();
-                proto::encode_sized(&OnceRequest { write, once }, size)
+                proto::encode(&OnceRequest { write, once })
             }
         }
     }

@@ -187,12 +187,11 @@ pub(super) async fn read(
     exchange.permit_key(Action::Read, key.as_bytes())?;
     let sender = &exchange.front.sender;
     let deadline = exchange.started + timeout;
-    let mut read = Get::new(sender, key.clone(), freshness.consistency);
+    let mut read = Get::new(sender, key, freshness.consistency);
     let mut answer = sender.send(&mut read, deadline).await?;
     if freshness.is_exceeded_by(answer.staleness_ms) {
-        answer = sender
-            .send(&mut Get::new(sender, key, Consistency::Linearizable), deadline)
-            .await?;
+        read.make_linearizable();
+        answer = sender.send(&mut read, deadline).await?;
     }
     let GetAnswer { record, staleness_ms } = answer;
     let record = record.ok_or_else(|| Problem::new(Code::NotFound, "the key does not exist"))?;

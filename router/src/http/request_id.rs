@@ -69,22 +69,22 @@ impl RequestIds {
 
     fn fresh(&self) -> RequestId {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let mut text = Vec::with_capacity(8 + 1 + 16);
+        let digits = number.max(1).ilog(16) as usize + 1;
+        // Not a byte more: `Bytes` takes a second allocation to note what is spare.
+        let mut text = Vec::with_capacity(8 + 1 + digits);
         push_hex(&mut text, self.process.into(), 8);
         text.push(b'-');
-        push_hex(&mut text, number, 1);
+        push_hex(&mut text, number, digits);
         let text = Bytes::from(text);
         // Hexadecimal digits make a valid header.
         RequestId(HeaderValue::from_maybe_shared(text).unwrap_or_else(|_| HeaderValue::from_static("0")))
     }
 }
 
-/// Appends `number` in hexadecimal, with zeroes before it up to `width` digits, which are at least one.
-fn push_hex(text: &mut Vec<u8>, number: u64, width: u32) {
-    let digits = (u64::BITS - number.leading_zeros()).div_ceil(4).max(width);
-    for digit in (0..digits).rev() {
-        text.push(b"0123456789abcdef"[(number >> (4 * digit)) as usize & 0xf]);
-    }
+/// Appends the last `digits` of `number` in hexadecimal, 16 at most.
+fn push_hex(text: &mut Vec<u8>, number: u64, digits: usize) {
+    let digit = |place: usize| b"0123456789abcdef"[(number >> (4 * place)) as usize & 0xf];
+    text.extend((0..digits).rev().map(digit));
 }
 
 /// The name of a request that belongs to a trace: `<trace id>-<parent id>`, so that it is found by either.
@@ -174,18 +174,12 @@ mod tests {
 
     #[test]
     fn numbers_are_hexadecimal() {
-        for (number, width) in [
-            (0, 1),
-            (0xf, 1),
-            (0x10, 1),
-            (0xabc, 8),
-            (u64::MAX, 1),
-            (u64::MAX - 15, 8),
-        ] {
-            let mut text = Vec::new();
-            push_hex(&mut text, number, width);
-            let expected = format!("{number:0width$x}", width = width as usize);
-            assert_eq!(text, expected.as_bytes());
+        for number in [0, 0xf, 0x10, 0xabc, u64::MAX - 15, u64::MAX] {
+            let ids = RequestIds {
+                process: 0xabc,
+                next: AtomicU64::new(number),
+            };
+            assert_eq!(ids.fresh().as_str(), format!("00000abc-{number:x}"));
         }
     }
 

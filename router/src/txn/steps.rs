@@ -156,9 +156,9 @@ impl Operation for Lock<'_> {
         let lock = lock_keys(&self.job.txn, self.id, &self.job.anchor, keys);
         self.reads = lock.reads.clone();
         let request = unnamed(route, self.last, TxnStep::Lock(Box::new(lock)));
-        let size = proto::encoded_len(&request);
-        self.lane = lane_of(size);
-        proto::encode_sized(&request, size)
+        let request = proto::encode(&request);
+        self.lane = lane_of(request.len());
+        request
     }
 
     fn unanswered(&self) -> u32 {

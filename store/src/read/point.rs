@@ -55,7 +55,7 @@ fn tell(replica: &Replica, request: &GetRequest, result: &Result<GetAnswer, Erro
         Err(error) => metrics::ops(Op::Get, Outcome::of(error), 1),
     }
     // A buffer that grew for the value would grow again for what follows it, and take the value along.
-    failpoint::answer(reply, proto::encode_sized(result, proto::encoded_len(result)));
+    failpoint::answer(reply, proto::encode(result));
 }
 
 /// As [`answer`], with what it took since `arrived`.

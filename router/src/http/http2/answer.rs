@@ -20,7 +20,6 @@ use tokio::sync::oneshot;
 
 use super::date;
 use crate::http::body::{self, Body, BrokenOff};
-use crate::http::request_id::X_REQUEST_ID;
 
 /// Bytes of a long answer that the connection is given at once; the next follow when these are on their way to the socket, whose buffer has
 /// enough to keep the line busy meanwhile. Two frames of the usual size: fewer cost a wake-up each, and more take too long where many
@@ -52,12 +51,6 @@ pub(super) async fn send(
     head.headers.insert(DATE, date::now());
     if let Some(length @ 1..) = length {
         head.headers.insert(CONTENT_LENGTH, length.into());
-    }
-    // HPACK remembers a header's name only together with a value. With that of a connection's first request, no later answer spells the name out.
-    if reply.stream_id().as_u32() == 1
-        && let Some(id) = head.headers.get_mut(X_REQUEST_ID)
-    {
-        id.set_sensitive(false);
     }
     let mut stream = reply.send_response(Response::from_parts(head, ()), length == Some(0))?;
     match body {

@@ -9,6 +9,7 @@ mod date;
 mod gathering;
 
 use std::future::poll_fn;
+use std::mem;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
@@ -24,6 +25,7 @@ use http::Request;
 
 use self::gathering::Gathering;
 use super::guarded::{Activity, Guarded};
+use super::request_id::X_REQUEST_ID;
 use super::upload::Upload;
 use super::{Ended, Front, MAX_HEAD_BYTES};
 
@@ -67,6 +69,7 @@ impl Connection<'_> {
             .await?;
         let mut dismissed = pin!(self.activity.dismissed().fuse());
         let mut requests = FuturesUnordered::new();
+        let mut is_first = true;
         poll_fn(|context| {
             if dismissed.as_mut().poll(context).is_ready() {
                 protocol.graceful_shutdown();
@@ -78,7 +81,8 @@ impl Connection<'_> {
             while requests.len() < MAX_HELD {
                 match protocol.poll_accept(context)? {
                     Poll::Ready(Some((request, reply))) => {
-                        requests.push(self.stream(request, reply, *came.get_or_insert_with(clock::now)))
+                        let came = *came.get_or_insert_with(clock::now);
+                        requests.push(self.stream(request, reply, came, mem::take(&mut is_first)));
                     }
                     Poll::Ready(None) => return Poll::Ready(Ok(())),
                     Poll::Pending => break,
@@ -101,17 +105,22 @@ impl Connection<'_> {
         request: Request<RecvStream>,
         mut reply: SendResponse<Bytes>,
         came: Instant,
+        is_first: bool,
     ) -> impl Future<Output = ()> {
         let (head, body) = request.into_parts();
         let body = Upload::of_http2(body, &head.headers);
         let mut served = Box::pin(self.front.serve(head, body, self.activity, came));
         async move {
-            let response = tokio::select! {
+            let mut response = tokio::select! {
                 biased;
                 response = &mut served => response,
                 _ = poll_fn(|context| reply.poll_reset(context)) => return,
             };
             drop(served);
+            // HPACK remembers a header's name only together with a value. With that of a connection's first request, no later answer spells the name out.
+            if is_first && let Some(id) = response.headers_mut().get_mut(X_REQUEST_ID) {
+                id.set_sensitive(false);
+            }
             if let Err(error) = answer::send(response, reply, self.patience).await {
                 tracing::debug!(%error, "an answer did not reach its client");
             }
