@@ -8,12 +8,17 @@
 
 use std::cell::{Cell, RefCell};
 use std::marker::PhantomData;
-use std::ptr;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::task::Waker;
+use std::{hint, ptr};
+
+use bytes::Bytes;
 
 /// What a cache takes at a time, bytes.
 const LINE: usize = 64;
+/// How much of a long value is asked for, bytes: when more is read the processor sees that by itself.
+const FIRST_BYTES: usize = 192;
 /// Runs in a row from which a footprint is learnt: enough for each step of a write to be among them.
 const LESSON: usize = 8;
 /// Runs from one lesson to the next, since memory moves and roles change.
@@ -40,6 +45,27 @@ pub fn uses<T: ?Sized>(value: &T) {
     if is_learning() {
         note(Extent::of(value));
     }
+}
+
+/// As [`uses`], of the head of the task that `waker` wakes.
+#[inline]
+pub fn wakes(waker: &Waker) {
+    if is_learning() {
+        note(Extent::new(waker.data().addr() / LINE, 1));
+    }
+}
+
+/// Asks for the beginning of what is about to be read.
+#[inline]
+pub fn ask_for_first(bytes: &[u8]) {
+    ask_for(&bytes[..bytes.len().min(FIRST_BYTES)]);
+}
+
+/// Asks for what it takes to clone, read or drop each of these: its first bytes, and the count of its owners. That has no address that could be asked
+/// for, so it is read; no such read depends on another, and they wait together.
+pub fn ask_for_shared<'a>(values: impl Iterator<Item = &'a Bytes>) {
+    let values = values.inspect(|value| ask_for_first(value));
+    hint::black_box(values.filter(|value| value.is_unique()).count());
 }
 
 /// Whether [`uses`] is listened to at this moment, which is seldom.

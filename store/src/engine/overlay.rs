@@ -10,8 +10,6 @@
 //! written; and what goes first is not kept in a line, but looked for when there is too much: the least recently written of
 //! a few neighbours in the table.
 
-use std::hint;
-
 use bytes::Bytes;
 use hashbrown::HashTable;
 use holdfast_common::prefetch;
@@ -33,9 +31,6 @@ const MAX_LOOKS: usize = 64;
 
 /// Most keys that are looked ahead for at a time.
 const MAX_AHEAD: usize = 128;
-
-/// How much of a value is asked for ahead, bytes: when more is read the processor sees that by itself.
-const AHEAD_BYTES: usize = 192;
 
 /// See the module.
 pub(crate) struct Overlay {
@@ -77,10 +72,8 @@ impl Overlay {
     /// The value of `key`, or its removal; none when only the database knows.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
         let version = self.rows.find(self.hash.of(key), |version| version.is_of(key));
-        version.map(|version| {
-            version.ask_for_value();
-            version.value.clone()
-        })
+        let value = version?.value.as_ref();
+        Some(value.inspect(|value| prefetch::ask_for_first(value)).cloned())
     }
 
     /// Asks for the memory that [`get`](Self::get) will take for these keys. The table leads to a row and the row to its value: each of these
@@ -92,10 +85,7 @@ impl Overlay {
         let likely = || hashes.iter().filter_map(|hash| self.rows.find(*hash, |_| true));
         likely().for_each(prefetch::ask_for);
         if hashes.len() > 1 {
-            likely().for_each(Version::ask_for_value);
-            // Reads the count of a value's owners, which lies elsewhere and has no address that could be asked for.
-            let values = likely().filter_map(|version| version.value.as_ref());
-            hint::black_box(values.filter(|value| value.is_unique()).count());
+            prefetch::ask_for_shared(likely().filter_map(|version| version.value.as_ref()));
         }
     }
 
@@ -192,12 +182,6 @@ impl Overlay {
 }
 
 impl Version {
-    fn ask_for_value(&self) {
-        if let Some(value) = &self.value {
-            prefetch::ask_for(&value[..value.len().min(AHEAD_BYTES)]);
-        }
-    }
-
     fn is_of(&self, key: &[u8]) -> bool {
         self.key[..] == *key
     }

@@ -18,6 +18,7 @@ use tokio::runtime::Handle;
 
 use crate::clock;
 use crate::failpoint::{self, Step};
+use crate::prefetch;
 use crate::raft::journal::{Acknowledged, SEAL_KEY, Seal};
 use crate::raft::lsm::MemtableBound;
 
@@ -92,9 +93,7 @@ impl Committer {
             if let Err(error) = committed {
                 return self.give_up(error, writes);
             }
-            let now = clock::now();
-            let done = writes.drain(..).map(|write| write.done);
-            news.tell(done.filter_map(|done| done.succeed(now, &self.metrics)).collect());
+            self.succeed(&mut writes, &news);
         }
         if let Err(error) = self.database.sync() {
             self.give_up(error, writes);
@@ -131,9 +130,7 @@ impl Committer {
             if let Err(error) = committed {
                 return self.give_up(error, writes);
             }
-            let now = clock::now();
-            let done = writes.drain(..).map(|write| write.done);
-            news.tell(done.filter_map(|done| done.succeed(now, &self.metrics)).collect());
+            self.succeed(&mut writes, &news);
         }
         if let Err(error) = self.database.sync() {
             self.give_up(error, writes);
@@ -166,6 +163,7 @@ impl Committer {
         }
         let commit = self.commits.load(Ordering::Relaxed) + 1;
         rows.extend(self.seal(commit));
+        rows.iter().for_each(|row| prefetch::ask_for_first(&row.key));
         keep_last_of_each_key(rows);
         let bytes = rows.iter().map(Row::bytes).sum();
         self.database.commit(rows.drain(..))?;
@@ -226,6 +224,14 @@ impl Committer {
             value: Some(Bytes::copy_from_slice(&commit.to_be_bytes())),
         };
         [Row::raft(SEAL_KEY, Some(seal.encode().to_vec())), pulse]
+    }
+
+    /// Tells everybody whose writes these were.
+    fn succeed(&self, writes: &mut Vec<Write>, news: &News) {
+        writes.iter().for_each(|write| write.done.look_ahead());
+        let now = clock::now();
+        let done = writes.drain(..).map(|write| write.done);
+        news.tell(done.filter_map(|done| done.succeed(now, &self.metrics)).collect());
     }
 
     fn give_up(&self, error: Error, writes: Vec<Write>) {

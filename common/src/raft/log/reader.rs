@@ -137,6 +137,7 @@ impl Read {
         if next < cached {
             return Some((next, cached - 1));
         }
+        state.cache.look_ahead(next..end);
         for entry in state.cache.range(next..end) {
             if self.left == 0 {
                 break;

@@ -160,6 +160,7 @@ impl<T> Sending<'_, T> {
         let receiver = self.shared.take_receiver(&mut queue);
         drop(queue);
         if let Some(receiver) = receiver {
+            prefetch::wakes(&receiver);
             receiver.wake();
         }
         Poll::Ready(Ok(()))

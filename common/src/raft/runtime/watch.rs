@@ -31,8 +31,8 @@ struct Shared<T> {
     version: AtomicUsize,
     senders: AtomicUsize,
     receivers: AtomicUsize,
-    /// How many places `waiting` has.
-    places: AtomicUsize,
+    /// Whether a waker was left since they were last taken. Mostly not, and each place is another wait for memory.
+    is_awaited: AtomicBool,
     /// Of each receiver that has ever waited, its place.
     waiting: Mutex<Vec<Arc<Place>>>,
 }
@@ -93,7 +93,7 @@ impl Watch for Latest {
             version: AtomicUsize::new(0),
             senders: AtomicUsize::new(1),
             receivers: AtomicUsize::new(1),
-            places: AtomicUsize::new(0),
+            is_awaited: AtomicBool::new(false),
             waiting: Mutex::default(),
         });
         let receiver = Receiver {
@@ -107,11 +107,13 @@ impl Watch for Latest {
 
 impl<T> Shared<T> {
     /// Wakes who waits. The version has gone up before: with [`Receiver::poll_changed`] that leaves no gap, as each of the
-    /// two first writes (version, place) and then reads (places, version).
+    /// two first writes (version; place and `is_awaited`) and then reads what the other writes.
     fn tell(&self) {
-        if self.places.load(Ordering::SeqCst) == 0 {
+        if !self.is_awaited.load(Ordering::SeqCst) {
             return;
         }
+        // Before the places are looked at: who takes one too late for that says so again.
+        self.is_awaited.store(false, Ordering::SeqCst);
         // Woken without the lock, since what a waker runs is not known here. For one waiter or none this allocates nothing.
         let waiting = self.waiting.lock();
         prefetch::uses(&waiting[..]);
@@ -192,7 +194,6 @@ impl<T> Receiver<T> {
         let (place, left) = self.place.get_or_insert_with(|| {
             let place = Arc::new(Place::default());
             shared.waiting.lock().push(Arc::clone(&place));
-            shared.places.fetch_add(1, Ordering::SeqCst);
             (place, context.waker().clone())
         });
         // Mostly one of several channels had news, and the others still have the waker from the last wait: who gives them
@@ -202,6 +203,7 @@ impl<T> Receiver<T> {
         }
         left.clone_from(context.waker());
         place.set(left);
+        shared.is_awaited.store(true, Ordering::SeqCst);
         match self.news() {
             Some(news) => Poll::Ready(news),
             None => Poll::Pending,
@@ -258,7 +260,6 @@ impl<T> Drop for Receiver<T> {
         let mut waiting = self.shared.waiting.lock();
         if let Some(index) = waiting.iter().position(|other| Arc::ptr_eq(other, &place)) {
             waiting.swap_remove(index);
-            self.shared.places.fetch_sub(1, Ordering::SeqCst);
         }
         drop(waiting);
     }
@@ -311,7 +312,7 @@ mod tests {
         assert!(receiver.changed().now_or_never().is_none());
         assert_eq!(sender.0.waiting.lock().len(), 1);
         drop(receiver);
-        assert_eq!(sender.0.places.load(Ordering::SeqCst), 0);
+        assert_eq!(sender.0.waiting.lock().len(), 0);
         sender.send(1).expect_err("nobody is there");
     }
 

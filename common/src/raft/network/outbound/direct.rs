@@ -23,7 +23,7 @@ use super::spares::{Duty, Spares};
 use crate::clock;
 use crate::ids::ReplicaId;
 use crate::net::{self, Caller};
-use crate::prefetch;
+use crate::prefetch::{self, Footprint};
 use crate::proto::raft::Appended;
 use crate::raft::types::{Entry, Payload, TypeConfig};
 
@@ -45,6 +45,8 @@ struct Standing {
     spares: Spares,
     /// An answer is late, and no call has ended since.
     is_late: AtomicBool,
+    /// The memory that it takes to tell the core of an answer.
+    footprint: Footprint<5>,
 }
 
 impl DirectLine {
@@ -59,6 +61,7 @@ impl DirectLine {
                 follower,
                 spares,
                 is_late: AtomicBool::new(false),
+                footprint: Footprint::default(),
             }),
         }
     }
@@ -130,6 +133,8 @@ struct DirectCall {
 
 impl Caller for DirectCall {
     fn answered(&self, outcome: Result<Bytes, net::Error>) {
+        self.standing.footprint.ask_for();
+        let _run = self.standing.footprint.run();
         let answer = self.answer.lock().take();
         let appended = outcome.map_err(Failure::from).and_then(read_appended);
         let is_accepted = matches!(appended, Ok(Appended::Success));
@@ -161,6 +166,7 @@ mod tests {
             follower: NEEDED,
             spares,
             is_late: AtomicBool::new(false),
+            footprint: Footprint::default(),
         };
         assert!(standing.takes());
         let call = DirectCall {
