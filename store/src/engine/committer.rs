@@ -24,20 +24,18 @@ use holdfast_common::telemetry::disk;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 
-use super::batch::{Batch, Row};
+use super::batch::Batch;
 use super::error::Error;
 use super::fetch::{Fetches, Pace};
+use super::gathering::{Gathering, MAX_COMMIT_BYTES};
 use super::pending::{Drained, Pending, Sequence};
+use super::row_key::KeyMemory;
 use super::thread::DataThread;
 use super::view::View;
 use super::{Options, Reply};
 use crate::keys;
 use crate::metrics::{self, Stall};
 
-/// Bytes that one commit carries at most, but for a larger single batch.
-const MAX_COMMIT_BYTES: usize = 8 << 20;
-/// Pending bytes that end the gathering, unless a quarter of their bound is less.
-const ENOUGH_BYTES: usize = 2 << 20;
 /// Rows retired under one hold of the lock, so that readers never wait long.
 const RETIRE_ROWS: usize = 64;
 
@@ -55,8 +53,7 @@ pub(super) struct Shared {
     requests: Mutex<Requests>,
     /// Bytes in `pending`.
     bytes: AtomicUsize,
-    /// Bytes that end the gathering.
-    enough: usize,
+    gathering: Gathering,
     /// The thread waits for the first write.
     idle: AtomicBool,
     /// The thread should not go on gathering.
@@ -99,7 +96,7 @@ impl Shared {
             removed: AtomicU64::new(0),
             requests: Mutex::default(),
             bytes: AtomicUsize::new(0),
-            enough: ENOUGH_BYTES.min(options.overlay_bytes / 4),
+            gathering: Gathering::within(options.overlay_bytes),
             idle: AtomicBool::new(false),
             urgent: AtomicBool::new(false),
             room: Notify::new(),
@@ -108,6 +105,11 @@ impl Shared {
 
     pub(super) fn pending_bytes(&self) -> usize {
         self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Whether more may gather, as far as it is not a matter of time.
+    fn gathers(&self) -> bool {
+        !self.urgent.load(Ordering::SeqCst) && !self.gathering.is_enough(self.pending_bytes())
     }
 
     /// Why requests are not answered any more.
@@ -154,7 +156,7 @@ impl Committer {
         let added = batch.bytes();
         let bytes = shared.bytes.fetch_add(added, Ordering::Relaxed) + added;
         shared.pending.write().write(batch);
-        let enough = bytes > shared.enough && !shared.urgent.swap(true, Ordering::SeqCst);
+        let enough = shared.gathering.is_enough(bytes) && !shared.urgent.swap(true, Ordering::SeqCst);
         let idle = shared.idle.load(Ordering::SeqCst) && shared.idle.swap(false, Ordering::SeqCst);
         if enough || idle {
             self.0.wake();
@@ -248,7 +250,7 @@ impl Worker {
             shared.idle.store(false, Ordering::SeqCst);
         }
         let deadline = clock::now() + self.gather;
-        while !shared.urgent.load(Ordering::SeqCst) && shared.pending_bytes() <= shared.enough {
+        while shared.gathers() {
             let left = deadline.saturating_duration_since(clock::now());
             if left.is_zero() {
                 break;
@@ -275,15 +277,25 @@ impl Worker {
         let batch = OwnedWriteBatch::with_capacity(shared.db.clone(), coalesced.len() + 1);
         let mut batch = batch.durability(Some(PersistMode::Buffer)).over_unread();
         batch.insert(&shared.data, SEAL_KEY, self.seal().encode());
-        let (mut bytes, mut removed) = (0, 0);
+        let (mut bytes, mut removed, mut ranges) = (0, 0, 0);
+        let mut memory = KeyMemory::for_rows(coalesced.len());
         let apart = crate::failpoint::applied_is_written_apart();
         let mut rest = OwnedWriteBatch::with_capacity(shared.db.clone(), 0);
         for row in coalesced.rows() {
             bytes += row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
             removed += u64::from(row.value.is_none() && row.key.first() == Some(&keys::RECORD));
-            let is_behind = apart && keys::range_of_row(&row.key).is_none();
-            let batch = if is_behind { &mut rest } else { &mut batch };
-            put(batch, &shared.data, row);
+            let is_of_range = keys::range_of_row(&row.key).is_some();
+            ranges += usize::from(is_of_range);
+            let batch = if apart && !is_of_range {
+                &mut rest
+            } else {
+                &mut batch
+            };
+            let key = memory.keep(&row.key);
+            match row.value.take() {
+                Some(value) => batch.insert(&shared.data, key, value),
+                None => batch.remove(&shared.data, key),
+            }
         }
         batch.commit()?;
         if apart {
@@ -292,6 +304,7 @@ impl Worker {
         self.memtable.keep()?;
         failpoint::reached(Step::DataWritten);
         self.commits += 1;
+        shared.gathering.committed(ranges);
         shared.removed.fetch_add(removed, Ordering::Relaxed);
         disk::written(disk::Kind::Wal, bytes as u64);
 
@@ -383,14 +396,6 @@ impl Worker {
     }
 }
 
-/// Takes the row's value, and leaves its key.
-fn put(batch: &mut OwnedWriteBatch, data: &Keyspace, row: &mut Row) {
-    match row.value.take() {
-        Some(value) => batch.insert(data, row.key.to_bytes(), value),
-        None => batch.remove(data, row.key.to_bytes()),
-    }
-}
-
 #[cfg(feature = "simulation")]
 impl Worker {
     /// As [`run`](Self::run), in a task.
@@ -410,7 +415,7 @@ impl Worker {
             }
             let shared = self.shared.clone();
             let gathering = async {
-                while !shared.urgent.load(Ordering::SeqCst) && shared.pending_bytes() <= shared.enough {
+                while shared.gathers() {
                     woken.notified().await;
                 }
             };

@@ -15,6 +15,7 @@ mod batch;
 mod committer;
 mod error;
 mod fetch;
+mod gathering;
 mod hash;
 mod opening;
 mod overlay;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::ops::{Deref, Range};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 /// Longest key that lies within a [`RowKey`], bytes: one more, and it would be larger than a [`Bytes`].
 const INLINE_BYTES: usize = 23;
@@ -43,6 +43,38 @@ impl RowKey {
         bytes.get_mut(..key.len())?.copy_from_slice(key);
         let length = key.len() as u8;
         Some(Self(Repr::Inline { length, bytes }))
+    }
+}
+
+/// Memory for the short keys of one commit. They go into one memtable, are written out in the order in which they lie here, and are freed together.
+pub(super) struct KeyMemory {
+    piece: BytesMut,
+    /// Keys that are yet to come.
+    rows: usize,
+}
+
+impl KeyMemory {
+    /// Keys that share a piece, about: whoever keeps one of them keeps it all.
+    const PIECE_ROWS: usize = 128;
+
+    /// For the keys of so many rows.
+    pub(super) fn for_rows(rows: usize) -> Self {
+        let piece = BytesMut::new();
+        Self { piece, rows }
+    }
+
+    /// As [`RowKey::to_bytes`].
+    pub(super) fn keep(&mut self, key: &RowKey) -> Bytes {
+        let rows = self.rows.min(Self::PIECE_ROWS);
+        self.rows = self.rows.saturating_sub(1);
+        if let Repr::Shared(key) = &key.0 {
+            return key.clone();
+        }
+        if self.piece.capacity() < key.len() {
+            self.piece = BytesMut::with_capacity(rows * key.len());
+        }
+        self.piece.extend_from_slice(key);
+        self.piece.split().freeze()
     }
 }
 
@@ -94,6 +126,15 @@ mod tests {
             }
         }
         assert_eq!(RowKey::from([7; 30])[..], [7; 30]);
+    }
+
+    #[test]
+    fn keys_of_a_commit_lie_side_by_side_and_stay_what_they_were() {
+        let keys = (0..1_000).map(|at| Bytes::from(vec![at as u8; 1 + at % 30]));
+        let mut memory = KeyMemory::for_rows(1_000);
+        let kept: Vec<_> = keys.clone().map(|key| memory.keep(&key.into())).collect();
+        assert_eq!(kept[0].as_ptr_range().end, kept[1].as_ptr());
+        assert!(keys.eq(kept));
     }
 
     #[test]
