@@ -32,12 +32,13 @@ with_goals() {
 
 # Fewer keys where values are larger: 125 MiB of them.
 more() {
+    # First: after the large values the disk is busy for a while.
+    part 6-open-loop --cases mixed --clients 64 --rate 2000
     part 1-ycsb --cases ycsb-a,ycsb-c,ycsb-d,ycsb-e,ycsb-f --clients 64
     part 2-few-clients --cases put,get --clients 1,16
     part 3-values-1-kib --cases put,get --clients 64 --value-size 1024
     part 4-values-64-kib --cases put,get --clients 16 --value-size 65536 --keys 2000
     part 5-values-1-mib --cases put,get --clients 16 --value-size 1048576 --keys 125
-    part 6-open-loop --cases mixed --clients 64 --rate 2000
 }
 
 for table in "${tables[@]}"; do
