@@ -108,6 +108,26 @@ async fn any_replica_answers_a_stale_read_and_says_how_stale() {
 }
 
 #[tokio::test]
+async fn a_follower_that_has_deferred_commits_says_so_and_needs_no_more_writes_to_catch_up() {
+    let cluster = Cluster::with_first_range(3).await;
+    let replica = |store| cluster.store(store).host.replica(FIRST).unwrap();
+    let follower = eventually("a deferred commit", || async {
+        cluster.write("a", "1").await;
+        (1..=3).find(|store| !replica(*store).deferred_by().is_zero())
+    })
+    .await;
+    let ((_, target), address) = (cluster.target(&key("a")).unwrap(), cluster.address(follower));
+    let answer = cluster.try_read(&address, target, "a", Consistency::Stale).await;
+    let deferred_by = || replica(follower).deferred_by();
+    assert!(u128::from(answer.unwrap().staleness_ms) >= deferred_by().as_millis());
+    eventually("all that was committed", || async {
+        deferred_by().is_zero().then_some(())
+    })
+    .await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
 async fn a_follower_that_has_heard_from_nobody_since_its_start_does_not_know_how_stale_it_is() {
     let mut cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "1").await;

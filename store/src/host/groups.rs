@@ -7,12 +7,13 @@ use holdfast_common::clock;
 use holdfast_common::ids::{RangeId, ReplicaId};
 use holdfast_common::prefetch;
 use holdfast_common::proto::raft::SnapshotHeader;
-use holdfast_common::raft::network::{Groups, Leader};
+use holdfast_common::raft::network::{Delivery, Groups, Leader};
 use holdfast_common::raft::types::Raft;
 use tokio::sync::Notify;
 
 use super::Host;
 use crate::machine::RangeMachine;
+use crate::replica::Replica;
 use crate::snapshot;
 
 impl Groups<RangeMachine> for Host {
@@ -22,13 +23,30 @@ impl Groups<RangeMachine> for Host {
         replica: ReplicaId,
         leader: Option<Leader>,
     ) -> Option<Arc<Raft<RangeMachine>>> {
-        let running = self.replicas.get(&range)?;
-        prefetch::ask_for(&**running);
-        if running.id != replica {
-            return None;
-        }
+        let running = self
+            .replicas
+            .get(&range)
+            .filter(|running| running.id == replica)?;
         running.hear(leader);
         Some(running.raft.clone())
+    }
+
+    fn deliver(
+        &self,
+        range: RangeId,
+        replica: ReplicaId,
+        leader: Leader,
+        delivery: Delivery,
+    ) -> Option<Delivery> {
+        let running = self
+            .replicas
+            .get(&range)
+            .inspect(|running| prefetch::ask_for::<Replica>(running));
+        let Some(running) = running.filter(|running| running.id == replica) else {
+            return Some(delivery);
+        };
+        running.follow(leader, delivery);
+        None
     }
 
     fn may_vote(&self, range: RangeId, replica: ReplicaId, given_up: Option<u64>) -> bool {

@@ -43,6 +43,18 @@ impl Known {
 }
 
 impl Replica {
+    /// Somebody cares for what this replica has applied, though it does not lead: for a while no commit is [deferred](super::deferral).
+    pub(crate) fn note_reader(&self) {
+        self.deferral.lock().note_read(clock::now());
+    }
+
+    /// By how much what it has applied may be late for that.
+    #[cfg(test)]
+    pub(crate) fn deferred_by(&self) -> Duration {
+        let applied = self.metrics.borrow_watched().last_applied;
+        self.deferral.lock().delay(applied)
+    }
+
     /// At most how long ago this replica was up to date, milliseconds, when that is known at once.
     pub(crate) fn staleness_ms(&self) -> Option<u64> {
         let standing = self.standing();
@@ -59,6 +71,7 @@ impl Replica {
     /// As [`staleness_ms`](Self::staleness_ms), after asking the core.
     pub(crate) async fn learn_staleness_ms(&self) -> u64 {
         let asked = clock::now();
+        self.note_reader();
         let heard = self
             .raft
             .with_raft_state(|state| {
@@ -73,7 +86,7 @@ impl Replica {
         known.asked = Some(asked);
         if let Ok((Some(age), committed)) = heard
             && self.metrics.borrow_watched().last_applied >= committed
-            && let Some(at) = asked.checked_sub(age)
+            && let Some(at) = asked.checked_sub(age + self.deferral.lock().delay(committed))
             && self.site.dormitory.pulse.vouches_for(at)
         {
             known.up_to_date = known.up_to_date.max(Some(at));

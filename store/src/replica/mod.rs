@@ -7,6 +7,7 @@
 pub(crate) mod admission;
 mod bounds;
 mod compaction;
+mod deferral;
 pub(crate) mod fence;
 pub(crate) mod freshness;
 pub(crate) mod held;
@@ -47,6 +48,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::deferral::Deferral;
 use self::fence::Fence;
 use self::freshness::Freshness;
 use self::held::Writes;
@@ -124,9 +126,10 @@ pub(crate) struct Replica {
     voting: Mutex<Option<(Arc<StoredMembership>, Voting)>>,
     /// What is asked of it.
     pub load: Meter,
-    /// The memory that it takes to answer a read, or to take a write in.
-    pub footprint: Footprint<15>,
+    /// The memory that it takes to answer a read, or to take a write or an append in.
+    pub footprint: Footprint<23>,
     freshness: Freshness,
+    deferral: Mutex<Deferral>,
     retention: Mutex<Retention>,
     rest: Rest,
     restraint: Restraint,
@@ -180,6 +183,7 @@ impl Replica {
             load: Meter::default(),
             footprint: Footprint::default(),
             freshness: Freshness::default(),
+            deferral: Mutex::default(),
             retention: Mutex::default(),
             rest: Rest::awake(&site.dormitory.crowd),
             restraint: Restraint::default(),

@@ -2,6 +2,7 @@
 
 use holdfast_common::key::Span;
 use holdfast_common::proto::kv::{self, LeaderHint, Target};
+use holdfast_common::raft::network::{Delivery, Leader};
 
 use super::Replica;
 use super::admission::{self, Admitted, Refusal};
@@ -10,6 +11,15 @@ use crate::hibernate::rouse;
 use crate::state::Merge;
 
 impl Replica {
+    /// Hands an append of `leader` to the group, with a commit that may be [deferred](super::deferral).
+    pub(crate) fn follow(&self, leader: Leader, mut delivery: Delivery) {
+        self.footprint.ask_for();
+        let _run = self.footprint.run();
+        self.hear(Some(leader));
+        self.deferral.lock().defer(&mut delivery.append, delivery.arrived);
+        delivery.submit(&self.raft);
+    }
+
     /// The answer to a client that has come for the leader. Should that be lost, this range has another elected before those that nobody asks for.
     pub(crate) fn refer(&self) -> kv::Error {
         rouse::for_a_client(self);

@@ -8,24 +8,38 @@ use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use openraft::storage::RaftStateMachine;
 
 use super::respond;
+use crate::clock::Instant;
 use crate::net::Reply;
+use crate::prefetch;
 use crate::proto::raft::{Appended, Refusal};
 use crate::raft::network::convert;
 use crate::raft::runtime::oneshot;
 use crate::raft::types::{Raft, SnapshotData, TypeConfig};
 
-/// Has an append done and answered.
-///
-/// The core's queue has room in all but the worst moments. An append that would have to wait for it is let go of, and
-/// answered so: a later one could overtake it.
-pub(super) fn submit<SM>(raft: &Raft<SM>, rpc: AppendEntriesRequest<TypeConfig>, reply: Reply)
-where
-    SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
-{
-    let answer = Answer(Some(reply));
-    let answer = oneshot::Sender::calling(move |result| answer.send(result));
-    // An error says that the core has stopped; the answer was dropped with the request.
-    let _ = raft.append_entries_to(rpc, answer).now_or_never();
+/// An append on its way from a connection to a group's core.
+pub struct Delivery {
+    /// What the core will be told.
+    pub append: AppendEntriesRequest<TypeConfig>,
+    /// When it was read from its connection.
+    pub arrived: Instant,
+    pub(super) reply: Reply,
+}
+
+impl Delivery {
+    /// Has it done and answered.
+    ///
+    /// The core's queue has room in all but the worst moments. An append that would have to wait for it is let go of, and
+    /// answered so: a later one could overtake it.
+    pub fn submit<SM>(self, raft: &Raft<SM>)
+    where
+        SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
+    {
+        let answer = Answer(Some(self.reply));
+        let answer = oneshot::Sender::calling(move |result| answer.send(result));
+        prefetch::uses(raft);
+        // An error says that the core has stopped; the answer was dropped with the request.
+        let _ = raft.append_entries_to(self.append, answer).now_or_never();
+    }
 }
 
 /// Answers an append. Dropped without a result, it says that the replica has stopped.

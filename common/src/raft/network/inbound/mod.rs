@@ -19,6 +19,7 @@ use openraft::storage::RaftStateMachine;
 use serde::Serialize;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
+pub use self::appends::Delivery;
 use self::snapshots::Snapshots;
 use self::votes::Early;
 use super::metrics::Received;
@@ -49,9 +50,24 @@ pub trait Groups<SM>: Send + Sync + 'static
 where
     SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
 {
-    /// The group's replica here, if it is exactly this one and it runs. Asked for each message, before that is handed on;
+    /// The group's replica here, if it is exactly this one and it runs. Asked before a message is handed on;
     /// `leader` is who sends it, if it is of entries or a heartbeat.
     fn raft(&self, range: RangeId, replica: ReplicaId, leader: Option<Leader>) -> Option<Arc<Raft<SM>>>;
+
+    /// Hands an append to the replica that [`raft`](Self::raft) would find, or gives it back if there is none.
+    fn deliver(
+        &self,
+        range: RangeId,
+        replica: ReplicaId,
+        leader: Leader,
+        delivery: Delivery,
+    ) -> Option<Delivery> {
+        let Some(raft) = self.raft(range, replica, Some(leader)) else {
+            return Some(delivery);
+        };
+        delivery.submit(&raft);
+        None
+    }
 
     /// Whether the replica takes part in elections. False for a time after a restart: it may have acknowledged a
     /// leader's lease before, which it does not remember, and a vote within that lease would let that leader serve stale
@@ -162,15 +178,22 @@ where
             Ok(append) => append,
             Err(error) => return self.malformed(reply, &error),
         };
-        let raft = match self.led(append.route, append.term) {
-            Ok(raft) => raft,
-            Err(refusal) => return self.refuse(reply, refusal),
+        let Route { range, from, to } = append.route;
+        let leader = Leader {
+            replica: from,
+            term: append.term,
         };
-        let rpc = match convert::from_append(append) {
-            Ok(rpc) => rpc,
+        let delivery = match convert::from_append(append) {
+            Ok(append) => Delivery {
+                append,
+                arrived: request.arrived,
+                reply,
+            },
             Err(error) => return self.malformed(reply, &error),
         };
-        appends::submit(&raft, rpc, reply);
+        if let Some(returned) = self.groups.deliver(range, to, leader, delivery) {
+            self.refuse(returned.reply, Refusal::UnknownReplica);
+        }
     }
 
     #[inline(never)]
