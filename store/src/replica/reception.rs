@@ -1,4 +1,5 @@
 //! Where requests arrive at a replica: they are let in, by the rules of [`admission`], or told where to go instead.
+//! A leader's appends pass here, too, on their way to the group.
 
 use holdfast_common::key::Span;
 use holdfast_common::proto::kv::{self, LeaderHint, Target};

@@ -130,7 +130,7 @@ impl Cache {
         cached.map(|cached| &cached.entry)
     }
 
-    /// Asks for the memory of the first of these entries: those of a range that is written to now and then lie all over it.
+    /// Asks for the memory of the first of these entries: where a range is written to now and then, they lie far apart.
     pub(super) fn look_ahead(&self, range: Range<u64>) {
         let ahead = || self.range(range.clone()).take(MOST_AHEAD);
         ahead().for_each(prefetch::ask_for);
