@@ -6,6 +6,7 @@ use holdfast_common::clock;
 use holdfast_common::key::Span;
 use holdfast_common::proto::kv::{Consistency, Error, ScanAnswer, ScanRequest};
 use holdfast_common::proto::method;
+use holdfast_common::raft::network::COMMIT_TOLD_WITHIN;
 
 use super::{Cluster, FIRST, PATIENCE, eventually, key, text};
 use crate::read::lease::Lease;
@@ -124,6 +125,14 @@ async fn a_follower_that_has_deferred_commits_says_so_and_needs_no_more_writes_t
         deferred_by().is_zero().then_some(())
     })
     .await;
+    for _ in 0..8 {
+        let answer = cluster.try_read(&address, target, "a", Consistency::Stale).await;
+        answer.unwrap();
+        // Writes that follow each other closely tell of no commits in between.
+        clock::sleep(COMMIT_TOLD_WITHIN).await;
+        cluster.write("a", "2").await;
+        assert!(deferred_by().is_zero(), "though it is read from");
+    }
     cluster.stop_all().await;
 }
 
