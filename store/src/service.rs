@@ -112,7 +112,7 @@ impl StoreService {
     }
 
     fn gather(&self, conn: ConnId, replica: Arc<Replica>, read: WaitingRead) {
-        replica.footprint.ask_for();
+        replica.read_footprint.ask_for();
         self.gathered.entry(conn).or_default().reads.push((replica, read));
     }
 
@@ -353,7 +353,7 @@ impl Service for StoreService {
         gathered.reads.reserve(reads.len().min(EXPECTED_READS));
         drop(gathered);
         for replica in proposers {
-            let _run = replica.footprint.run();
+            let _run = replica.write_footprint.run();
             replica.propose();
         }
         if !reads.is_empty() {

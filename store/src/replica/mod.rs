@@ -31,7 +31,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use holdfast_common::clock::{self, Instant};
 use holdfast_common::ids::{RangeId, ReplicaId};
-use holdfast_common::prefetch::{self, Footprint};
+use holdfast_common::prefetch::Footprint;
 use holdfast_common::proto::kv;
 use holdfast_common::raft::network::{Horizon, Hush, Spares};
 use holdfast_common::raft::pledge::Pledge;
@@ -126,8 +126,10 @@ pub(crate) struct Replica {
     voting: Mutex<Option<(Arc<StoredMembership>, Voting)>>,
     /// What is asked of it.
     pub load: Meter,
-    /// The memory that it takes to answer a read, or to take a write or an append in.
-    pub footprint: Footprint<23>,
+    /// The memory that it takes to answer a read.
+    pub read_footprint: Footprint<11>,
+    /// The memory that it takes to let a write or an append in.
+    pub write_footprint: Footprint<15>,
     freshness: Freshness,
     deferral: Mutex<Deferral>,
     retention: Mutex<Retention>,
@@ -181,7 +183,8 @@ impl Replica {
             renounced_term: AtomicU64::new(0),
             voting: Mutex::default(),
             load: Meter::default(),
-            footprint: Footprint::default(),
+            read_footprint: Footprint::default(),
+            write_footprint: Footprint::default(),
             freshness: Freshness::default(),
             deferral: Mutex::default(),
             retention: Mutex::default(),
@@ -238,7 +241,6 @@ impl Replica {
 
     /// What is known about this replica's leadership at this moment.
     pub(crate) fn standing(&self) -> Standing {
-        prefetch::uses(&self.voting);
         let metrics = self.metrics.borrow_watched();
         let vote = &metrics.vote;
         Standing {

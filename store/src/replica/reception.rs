@@ -14,8 +14,8 @@ use crate::state::Merge;
 impl Replica {
     /// Hands an append of `leader` to the group, with a commit that may be [deferred](super::deferral).
     pub(crate) fn follow(&self, leader: Leader, mut delivery: Delivery) {
-        self.footprint.ask_for();
-        let _run = self.footprint.run();
+        self.write_footprint.ask_for();
+        let _run = self.write_footprint.run();
         self.hear(Some(leader));
         self.deferral.lock().defer(&mut delivery.append, delivery.arrived);
         delivery.submit(&self.raft);

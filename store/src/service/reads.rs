@@ -48,7 +48,7 @@ fn answer_together(reads: Vec<(Arc<Replica>, WaitingRead)>, arrived: Instant) {
     let mut looked: Option<(Arc<Replica>, Lease)> = None;
     let (mut held, mut gets) = (false, false);
     for (replica, read) in reads {
-        let run = replica.footprint.run();
+        let run = replica.read_footprint.run();
         let lease = match &looked {
             Some((known, lease)) if Arc::ptr_eq(known, &replica) => *lease,
             _ => replica.lease(),
