@@ -223,10 +223,15 @@ impl Config {
 
     /// How the store's memory is divided.
     pub(crate) fn memory(&self) -> Shares {
-        Shares::of(match self.memory_bytes {
+        Shares::of(self.total_memory())
+    }
+
+    /// How much there is of it, bytes.
+    pub(crate) fn total_memory(&self) -> u64 {
+        match self.memory_bytes {
             0 => memory::available(),
             bytes => bytes,
-        })
+        }
     }
 
     /// How often, and how fast, replicas are compared.

@@ -159,6 +159,7 @@ pub fn run(
 
 async fn serve(config: Config, render: Render, shutdown: CancellationToken) -> Result<(), Error> {
     config.validate()?;
+    memory::choose_pages(config.total_memory());
     metrics::init();
     let tls = Tls::of_process(config.tls_files()?, Role::Store, Some(&config.name))?;
     let Some(mut dir) = rebuild::claim(&config, tls.as_ref(), &shutdown).await? else {

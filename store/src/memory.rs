@@ -24,6 +24,9 @@ pub(crate) const LEAST: u64 = 128 * MIB;
 /// the log is [trimmed](crate::trim).
 const LOG_MEMTABLE: u64 = 32 * MIB;
 
+/// From so much on the heap may lie in huge pages. They take some 100 MiB more, which a small container does not have to spare.
+const HUGE_PAGES_FROM: u64 = DEFAULT;
+
 /// How a store's memory is divided.
 #[derive(Clone, Debug)]
 pub(crate) struct Shares {
@@ -73,6 +76,16 @@ impl Shares {
             *bytes -= (*bytes >> 18) * place;
         }
         self
+    }
+}
+
+/// Keeps the process to small pages from now on, if a store with `total` bytes can't afford huge ones (`docs/adr/0025-the-heap-lies-in-huge-pages.md`).
+pub(crate) fn choose_pages(total: u64) {
+    if total < HUGE_PAGES_FROM {
+        #[cfg(target_os = "linux")]
+        if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
+            tracing::warn!(%error, "huge pages can't be turned off: allow this store 100 MiB more");
+        }
     }
 }
 

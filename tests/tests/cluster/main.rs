@@ -20,6 +20,8 @@ mod metrics;
 mod moments;
 mod motion;
 mod operations;
+#[cfg(target_os = "linux")]
+mod pages;
 mod placing;
 mod recovery;
 mod refusals;
