@@ -59,7 +59,7 @@ pub struct Config {
     /// When what the store has on disk is damaged, set it aside in the data directory (`quarantine-<time>`) and join as a new store,
     /// provided that the placement driver finds that every range can do without it.
     pub rebuild_damaged: bool,
-    /// Memory for what grows with use, bytes: caches, tables that are being written, writes that wait; what a store is without them (0.1 GiB)
+    /// Memory for what grows with use, bytes: caches, tables that are being written, writes that wait; what a store is without them (0.1 GiB; from 1 GiB on 0.2, for huge pages)
     /// and its replicas (0.1 MiB each) come on top. 0 for 1 GiB, or less where the machine or a control group allows less.
     pub memory_bytes: u64,
     /// Free space of the file system, bytes, below which puts are refused. Once a quarter of it is gone, too, other stores send this one no
