@@ -119,17 +119,18 @@ async fn a_follower_that_has_deferred_commits_says_so_and_needs_no_more_writes_t
     .await;
     let ((_, target), address) = (cluster.target(&key("a")).unwrap(), cluster.address(follower));
     let answer = cluster.try_read(&address, target, "a", Consistency::Stale).await;
+    assert!(replica(follower).was_read_from());
     let deferred_by = || replica(follower).deferred_by();
     assert!(u128::from(answer.unwrap().staleness_ms) >= deferred_by().as_millis());
     eventually("all that was committed", || async {
         deferred_by().is_zero().then_some(())
     })
     .await;
-    for _ in 0..8 {
+    for _ in 0..60 {
         let answer = cluster.try_read(&address, target, "a", Consistency::Stale).await;
         answer.unwrap();
-        // Writes that follow each other closely tell of no commits in between.
-        clock::sleep(COMMIT_TOLD_WITHIN).await;
+        // A pace at which appends tell of a few commits each, ahead of the heartbeats: those would be deferred.
+        clock::sleep(COMMIT_TOLD_WITHIN / 10).await;
         cluster.write("a", "2").await;
         assert!(deferred_by().is_zero(), "though it is read from");
     }

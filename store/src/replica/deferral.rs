@@ -89,6 +89,12 @@ impl Deferral {
         self.last_read = Some(now);
     }
 
+    /// Whether anybody ever did.
+    #[cfg(test)]
+    pub(super) fn was_read_from(&self) -> bool {
+        self.last_read.is_some()
+    }
+
     /// How much staler a group may be than it thinks, which knows of the commit of `committed`. To be asked after the group was.
     pub(super) fn delay(&self, committed: Option<LogId>) -> Duration {
         if index(committed) < self.withheld {

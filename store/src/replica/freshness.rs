@@ -48,6 +48,12 @@ impl Replica {
         self.deferral.lock().note_read(clock::now());
     }
 
+    /// Whether anybody ever did.
+    #[cfg(test)]
+    pub(crate) fn was_read_from(&self) -> bool {
+        self.deferral.lock().was_read_from()
+    }
+
     /// By how much what it has applied may be late for that.
     #[cfg(test)]
     pub(crate) fn deferred_by(&self) -> Duration {
