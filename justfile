@@ -70,7 +70,9 @@ third-party *args:
 
 # Minutes of load and change on real processes, with figures; `just endurance growth` runs one of them, HOLDFAST=PATH names another build
 endurance *args:
-    cargo test --workspace --features holdfast-tests/endurance --test endurance -- --test-threads 1 --nocapture {{args}}
+    @# Their clients are optimised: else these take half of the machine, and measure themselves.
+    cargo test --config profile.dev.package.holdfast-tests.opt-level=2 \
+        --workspace --features holdfast-tests/endurance --test endurance -- --test-threads 1 --nocapture {{args}}
 
 # Clusters with networks of their own that are broken on purpose (kills, pauses, partitions, loss, clocks, disks) while splits, merges
 # and moves go on, and checkers for what clients were told; `just faults --minutes 30 --seed 7 --harshness 2`. Needs root, and

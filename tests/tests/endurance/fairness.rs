@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use futures::StreamExt;
+use futures::future::try_join_all;
 use holdfast_tests::Client;
 use reqwest::{Method, header};
+use tokio::runtime::Builder;
 use tokio::task::JoinHandle;
 
 use crate::filling::fill;
@@ -19,12 +21,14 @@ const ROWS: usize = 100_000;
 const CLIENTS: usize = 4;
 /// Clients of the hot key; every other one writes it.
 const CROWD: usize = 16;
-const LENGTH: Duration = Duration::from_secs(10);
-const ALONE: Duration = Duration::from_secs(20);
+const LENGTH: Duration = Duration::from_secs(20);
 /// For whoever holds nothing but requests.
 const MAX_EXTRA_MIB: u64 = 64;
 /// For a store: what it keeps of rows written lately, its memtable and one that is being written out, and the log's fill up, each to 64 MiB.
 const MAX_STORE_EXTRA_MIB: u64 = 4 * 64 + MAX_EXTRA_MIB;
+
+/// Tasks that tell how often they did what they do.
+type Others = Vec<JoinHandle<anyhow::Result<usize>>>;
 
 fn max_extra_mib(member: &str) -> u64 {
     match member.starts_with("store") {
@@ -47,8 +51,9 @@ async fn read_everything(client: &Client) -> anyhow::Result<usize> {
 }
 
 /// Reads everything until told to stop, and tells how often that was.
-fn scanning(client: Client, stop: Arc<AtomicBool>) -> JoinHandle<anyhow::Result<usize>> {
-    tokio::spawn(async move {
+fn scanning(client: &Client, stop: &Arc<AtomicBool>) -> Others {
+    let (client, stop) = (client.clone(), stop.clone());
+    vec![tokio::spawn(async move {
         let mut times = 0;
         while !stop.load(Ordering::Relaxed) {
             let rows = read_everything(&client).await?;
@@ -56,11 +61,11 @@ fn scanning(client: Client, stop: Arc<AtomicBool>) -> JoinHandle<anyhow::Result<
             times += 1;
         }
         Ok(times)
-    })
+    })]
 }
 
 /// Clients that write or read the hot key until told to stop; each tells how often.
-fn wanting(client: &Client, stop: &Arc<AtomicBool>) -> Vec<JoinHandle<anyhow::Result<usize>>> {
+fn wanting(client: &Client, stop: &Arc<AtomicBool>) -> Others {
     let want = |number: usize| {
         let (client, stop) = (client.clone(), stop.clone());
         tokio::spawn(async move {
@@ -80,23 +85,34 @@ fn wanting(client: &Client, stop: &Arc<AtomicBool>) -> Vec<JoinHandle<anyhow::Re
 }
 
 /// What some felt, and how often others did what they did beside them.
-async fn beside(
-    client: &Client,
-    prefix: &str,
-    long: Duration,
-    others: impl FnOnce(Arc<AtomicBool>) -> Vec<JoinHandle<anyhow::Result<usize>>>,
-) -> anyhow::Result<(Latencies, usize)> {
-    let stop = Arc::new(AtomicBool::new(false));
-    let others = others(stop.clone());
-    let work = Foreground::start(client, prefix, CLIENTS);
-    tokio::time::sleep(long).await;
-    let felt = work.stop().await?;
-    stop.store(true, Ordering::Relaxed);
-    let mut done = 0;
-    for other in others {
-        done += other.await.context("somebody else")??;
+#[derive(Default)]
+struct Beside {
+    felt: Latencies,
+    done: usize,
+}
+
+impl Beside {
+    /// Adds a turn. The others have a thread and connections of their own, as strangers would.
+    async fn turn(
+        &mut self,
+        client: &Client,
+        others: fn(&Client, &Arc<AtomicBool>) -> Others,
+    ) -> anyhow::Result<()> {
+        let stop = Arc::new(AtomicBool::new(false));
+        let (theirs, stopped) = (Client::new(client.url().to_owned()), stop.clone());
+        let others = tokio::task::spawn_blocking(move || {
+            let runtime = Builder::new_current_thread().enable_all().build()?;
+            let done = runtime.block_on(async { try_join_all(others(&theirs, &stopped)).await })?;
+            done.into_iter().sum::<anyhow::Result<usize>>()
+        });
+        let work = Foreground::start(client, "work/", CLIENTS);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let felt = work.stop().await;
+        stop.store(true, Ordering::Relaxed);
+        self.done += others.await.context("somebody else")??;
+        self.felt.add(felt?);
+        Ok(())
     }
-    Ok((felt, done))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -114,27 +130,22 @@ async fn a_scan_of_everything_and_a_hot_key_leave_room_for_others() -> anyhow::R
     read_everything(&client).await?;
     let watched = Memories::watch(&cluster)?;
 
-    let long = length(LENGTH)?;
-    let (alone, _) = beside(&client, "work/alone", ALONE, |_| Vec::new()).await?;
-    let scanning = |stop| vec![scanning(client.clone(), stop)];
-    let (scanned, scans) = beside(&client, "work/scan", long, scanning).await?;
-    let (crowded, requests) = beside(&client, "work/hot", long, |stop| wanting(&client, &stop)).await?;
-    let (again, _) = beside(&client, "work/again", ALONE, |_| Vec::new()).await?;
-
-    for (when, felt) in [
-        ("alone", &alone),
-        ("beside a scan", &scanned),
-        ("beside a hot key", &crowded),
-        ("again", &again),
-    ] {
-        println!("{when}: {felt}");
+    // In turns of a second, so that all three have their share of a machine's bad moments.
+    let [mut alone, mut scanned, mut crowded] = <[Beside; 3]>::default();
+    for _ in 0..length(LENGTH)?.as_secs() {
+        alone.turn(&client, |_, _| Vec::new()).await?;
+        scanned.turn(&client, scanning).await?;
+        crowded.turn(&client, wanting).await?;
     }
-    println!("{scans} scans of {ROWS} rows, {requests} requests for the hot key");
+
+    println!("alone: {}", alone.felt);
+    println!("beside {} scans of {ROWS} rows: {}", scanned.done, scanned.felt);
+    println!("beside {} requests for a hot key: {}", crowded.done, crowded.felt);
     let extras = watched.extra_mib();
     println!("extra memory, MiB: {extras:?}");
-    let bound = 3 * alone.per_mille(990).max(again.per_mille(990));
-    ensure!(scanned.per_mille(990) <= bound, "the scan is felt");
-    ensure!(crowded.per_mille(990) <= bound, "the hot key is felt");
+    let bound = 3 * alone.felt.per_mille(990);
+    ensure!(scanned.felt.per_mille(990) <= bound, "the scan is felt");
+    ensure!(crowded.felt.per_mille(990) <= bound, "the hot key is felt");
     ensure!(
         extras.iter().all(|(name, extra)| *extra < max_extra_mib(name)),
         "{extras:?} MiB"

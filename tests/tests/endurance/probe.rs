@@ -65,9 +65,16 @@ impl Foreground {
 }
 
 /// How long requests took, the shortest first.
+#[derive(Default)]
 pub(crate) struct Latencies(Vec<Duration>);
 
 impl Latencies {
+    /// Takes those of another while in.
+    pub(crate) fn add(&mut self, more: Self) {
+        self.0.extend(more.0);
+        self.0.sort();
+    }
+
     /// How many there were.
     pub(crate) fn count(&self) -> usize {
         self.0.len()
