@@ -18,10 +18,11 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::body::{Body, BrokenOff};
 use super::gzip::{self, Gzip};
 use super::listing::NDJSON;
+use super::paging;
 use super::permit::Leave;
 use super::problem::{Code, Problem};
 use super::query::Query;
-use super::scan::{self, PORTION, STREAM_PAGE_BYTES};
+use super::scan::{self, PORTION};
 use super::{Exchange, Front, json};
 use crate::cut::{Cut, Error, Reading};
 use crate::metrics::{Op, Rejection};
@@ -59,7 +60,7 @@ pub(super) async fn answer(exchange: &Exchange<'_>) -> Result<Response<Body>, Pr
     let export = Export {
         leave: Leave::of(exchange),
         front: front.clone(),
-        reading: Reading::new(cut, span, STREAM_PAGE_BYTES, timeout),
+        reading: Reading::new(cut, span, paging::LARGE_BYTES, timeout),
         on_hand: Vec::new().into_iter(),
         gzip: gzip::is_wanted(&head.headers).then(Gzip::new),
         is_over: false,

@@ -23,6 +23,7 @@ pub(crate) mod listener;
 mod listing;
 mod openapi;
 mod operations;
+mod paging;
 mod percent;
 mod permit;
 mod problem;
@@ -41,7 +42,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_common::access::Principal;
-use holdfast_common::clock::Instant;
+use holdfast_common::clock::{self, Instant};
 use holdfast_common::net::server::MAX_STREAMS;
 use holdfast_common::origin;
 use holdfast_common::proto::kv::Once;
@@ -56,6 +57,7 @@ use self::body::{Body, Received, SMALL_BYTES};
 use self::budget::Budget;
 use self::guarded::Activity;
 pub(crate) use self::guarded::Patience;
+use self::paging::Company;
 use self::permit::Leave;
 use self::problem::{Code, Problem};
 use self::request_id::{RequestId, RequestIds, X_REQUEST_ID};
@@ -107,6 +109,7 @@ pub(crate) struct Front {
     read_limits: ReadLimits,
     budget: Budget,
     scans: Arc<Semaphore>,
+    company: Arc<Company>,
     exports: Arc<Semaphore>,
     watches: Arc<Semaphore>,
     /// Streams by which stores tell them what changes: all may come by one connection.
@@ -171,6 +174,7 @@ impl Front {
             read_limits: bounds.read,
             budget: Budget::new(bounds.body_bytes),
             scans: Arc::new(Semaphore::new(bounds.scans)),
+            company: Arc::new(Company::new(clock::now())),
             exports: Arc::new(Semaphore::new(export::MOST)),
             watches: Arc::new(Semaphore::new(bounds.watches)),
             feeds: Arc::new(Semaphore::new(MAX_STREAMS)),
@@ -193,6 +197,7 @@ impl Front {
             read_limits: self.read_limits,
             budget: self.budget.clone(),
             scans: self.scans.clone(),
+            company: self.company.clone(),
             exports: self.exports.clone(),
             watches: self.watches.clone(),
             feeds: self.feeds.clone(),
@@ -261,6 +266,9 @@ impl Exchange<'_> {
         // Headers state conditions on one key alone; bodies have their own.
         if !self.head.method.is_safe() && !matches!(resource, Resource::Key(_)) {
             kv::refuse_headers(&self.head.headers, &[IF_MATCH, IF_NONE_MATCH])?;
+        }
+        if matches!(resource, Resource::Key(_) | Resource::Batch | Resource::Txn) {
+            self.front.company.note(self.started);
         }
         // What else waits has a place of its own, so that requests for one key need not carry it.
         match resource {

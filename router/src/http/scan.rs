@@ -20,6 +20,7 @@ use super::body::Body;
 use super::gzip::{self, Gzip};
 use super::kv;
 use super::listing::{Listing, NDJSON, Shape};
+use super::paging::Paging;
 use super::permit::Leave;
 use super::problem::{Code, Problem};
 use super::query::{Query, invalid};
@@ -32,8 +33,6 @@ use crate::scan::{Plan, Walk};
 
 /// Bytes of rows after which a JSON answer is cut, with a cursor to go on from.
 const MAX_ANSWER_BYTES: usize = 4 * 1024 * 1024;
-/// Bytes of rows that a stream asks a store for at once. A page is packed and unpacked in one go, and others wait meanwhile.
-pub(super) const STREAM_PAGE_BYTES: usize = 256 * 1024;
 /// Rows that are written before other requests have their turn.
 pub(super) const PORTION: usize = 512;
 
@@ -212,6 +211,7 @@ pub(super) struct Scan {
     front: Arc<Front>,
     walk: Walk,
     listing: Listing,
+    paging: Paging,
     /// Rows of a stream that came and are not written yet.
     on_hand: vec::IntoIter<Row>,
     /// For all of an answer, and for each page of a stream.
@@ -242,6 +242,7 @@ impl Scan {
             front: front.clone(),
             walk: Walk::new(plan),
             listing,
+            paging: Paging::default(),
             on_hand: Vec::new().into_iter(),
             timeout,
             id,
@@ -287,8 +288,7 @@ impl Scan {
     /// Answers with a stream. The first page is read before the answer begins, so that a scan that fails at once fails with
     /// a status.
     pub(super) async fn streamed(mut self) -> Result<Response<Body>, Problem> {
-        let deadline = clock::now() + self.timeout;
-        self.on_hand = self.next_page(STREAM_PAGE_BYTES, deadline).await?.into_iter();
+        self.restock().await?;
         let ready = self.portion();
         let response = self.response(Body::Empty, self.gzip.is_some());
         let pieces = stream::unfold(
@@ -319,18 +319,23 @@ impl Scan {
             .await?)
     }
 
+    /// Gets a stream's next page.
+    async fn restock(&mut self) -> Result<(), Problem> {
+        let asked = clock::now();
+        let bytes = self.paging.bytes(&self.front.company, asked);
+        self.on_hand = self.next_page(bytes, asked + self.timeout).await?.into_iter();
+        self.paging.came(asked.elapsed());
+        Ok(())
+    }
+
     /// What is next in the stream: of the page that came last, or of another one.
     async fn next_piece(&mut self) -> Piece {
         if self.on_hand.len() > 0 {
             tokio::task::yield_now().await;
             return self.portion();
         }
-        let deadline = clock::now() + self.timeout;
-        match self.next_page(STREAM_PAGE_BYTES, deadline).await {
-            Ok(rows) => {
-                self.on_hand = rows.into_iter();
-                self.portion()
-            }
+        match self.restock().await {
+            Ok(()) => self.portion(),
             Err(problem) => {
                 self.front.metrics.broke_off(Op::Scan, problem.code.status());
                 let mut out = Vec::new();
