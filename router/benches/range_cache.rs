@@ -36,6 +36,21 @@ fn leader_moves(bencher: Bencher, ranges: u64) {
     });
 }
 
+/// The first range is split, which moves all others, and merged again.
+#[divan::bench(args = RANGES)]
+fn split_and_merge(bencher: Bencher, ranges: u64) {
+    let mut cache = cache(ranges);
+    let mut first = map(ranges).swap_remove(0).descriptor;
+    let spans = [Span::new("", "0").expect("a span"), first.span.clone()];
+    bencher.bench_local(|| {
+        for span in &spans {
+            first.span = span.clone();
+            first.epoch.bounds += 1;
+            cache.insert(first.clone(), None);
+        }
+    });
+}
+
 /// The driver tells the whole map anew.
 #[divan::bench(args = RANGES)]
 fn whole_map(bencher: Bencher, ranges: u64) {

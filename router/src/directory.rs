@@ -3,6 +3,7 @@
 //! Requests read it, the map feed and the answers of stores teach it. Whoever finds no route can wait for the next change.
 
 use std::collections::{BTreeSet, HashMap};
+use std::iter;
 use std::sync::Arc;
 
 use holdfast_common::ids::{IdHash, RangeId, StoreId};
@@ -347,14 +348,19 @@ impl Known {
 
 /// The stores to ask, best first. A learner is asked only for what any replica can answer.
 fn candidates(route: &Route, ask: Ask) -> impl Iterator<Item = StoreId> + '_ {
-    let replicas = &route.descriptor.replicas;
-    let (first, offset) = match ask {
-        Ask::Leader => (route.leader, 0),
-        Ask::Any(number) => (None, number % replicas.len().max(1)),
-    };
-    let rotated = replicas[offset..].iter().chain(&replicas[..offset]);
-    let eligible = rotated.filter(move |replica| ask != Ask::Leader || replica.role != Role::Learner);
-    let others = eligible
+    let first = route.leader.filter(|_| ask == Ask::Leader);
+    // Mostly the first will do, and the descriptor is not looked at.
+    let rotated = iter::once_with(move || {
+        let replicas = &route.descriptor.replicas;
+        let offset = match ask {
+            Ask::Leader => 0,
+            Ask::Any(number) => number % replicas.len().max(1),
+        };
+        replicas[offset..].iter().chain(&replicas[..offset])
+    });
+    let others = rotated
+        .flatten()
+        .filter(move |replica| ask != Ask::Leader || replica.role != Role::Learner)
         .map(|replica| replica.store)
         .filter(move |store| Some(*store) != first);
     first.into_iter().chain(others)

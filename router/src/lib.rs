@@ -32,6 +32,7 @@ mod cut;
 mod directory;
 pub mod embedded;
 mod explain;
+mod floor_map;
 mod gate;
 mod http;
 mod map_feed;

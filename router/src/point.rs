@@ -138,7 +138,7 @@ impl<'a> Write<'a> {
         let sessions = self.sessions;
         let name = self
             .ticket
-            .get_or_insert_with(|| sessions.begin(route.descriptor.id))
+            .get_or_insert_with(|| sessions.begin(route.target().range))
             .name();
         WriteRequest {
             target: route.target(),

@@ -12,35 +12,52 @@
 //!
 //! For the same reason nothing is ever taken out: what holds the keys of a range that is no more is newer, and covers it.
 
-use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::sync::Arc;
 
 use holdfast_common::ids::{RangeId, StoreId};
 use holdfast_common::key::Span;
-use holdfast_common::prefetch;
 use holdfast_common::proto::kv::Target;
 use holdfast_common::range::Descriptor;
-use smallvec::SmallVec;
+
+use crate::floor_map::{FloorMap, Head};
 
 /// Where requests for the keys of [`Route::span`] go.
+///
+/// What a request needs comes first, copied from the rest: it shares one line of a processor's cache with the count of the route's owners.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[repr(C)]
 pub struct Route {
-    /// The keys this route is for: all of the descriptor's span, or what newer descriptions left of it.
-    pub span: Span,
-    /// The range, as last heard of.
-    pub descriptor: Arc<Descriptor>,
+    target: Target,
+    end: Head,
     /// The store that leads it, if known. Always one that holds a replica.
     pub leader: Option<StoreId>,
+    /// The range, as last heard of.
+    pub descriptor: Arc<Descriptor>,
+    /// The keys this route is for: all of the descriptor's span, or what newer descriptions left of it.
+    pub span: Span,
 }
 
 impl Route {
+    pub(crate) fn new(span: Span, descriptor: Arc<Descriptor>, leader: Option<StoreId>) -> Self {
+        Self {
+            target: Target {
+                range: descriptor.id,
+                bounds: descriptor.epoch.bounds,
+            },
+            end: Head::of(span.end()),
+            leader,
+            descriptor,
+            span,
+        }
+    }
+
     /// What a request names to have its epoch checked.
     pub fn target(&self) -> Target {
-        Target {
-            range: self.descriptor.id,
-            bounds: self.descriptor.epoch.bounds,
-        }
+        self.target
+    }
+
+    fn ends_behind(&self, key: &[u8]) -> bool {
+        Head::of(key) < self.end || self.span.end().is_empty() || key < &self.span.end()[..]
     }
 }
 
@@ -50,52 +67,41 @@ impl Route {
 /// descriptor's span, and name as leader only a store with a replica.
 #[derive(Clone, Debug, Default)]
 pub struct RangeCache {
-    /// A short start lies in the map itself: a search compares some twenty, and would wait for the memory of each.
-    routes: BTreeMap<SmallVec<[u8; 24]>, Arc<Route>>,
+    routes: FloorMap<Arc<Route>>,
 }
 
 impl RangeCache {
     /// The route for `key`.
     pub fn lookup(&self, key: &[u8]) -> Option<&Arc<Route>> {
-        let (_, route) = self
-            .routes
-            .range::<[u8], _>((Bound::Unbounded, Bound::Included(key)))
-            .next_back()?;
-        // Whoever asks goes there next.
-        prefetch::ask_for(&*route.descriptor);
-        let end = &route.span.end()[..];
-        (end.is_empty() || key < end).then_some(route)
+        self.routes
+            .at_or_before(key)
+            .filter(|route| route.ends_behind(key))
     }
 
     /// The route for the keys just before `end`, which is exclusive and empty for the end of the key space: where a
     /// reverse scan begins.
     pub fn lookup_before(&self, end: &[u8]) -> Option<&Arc<Route>> {
-        let upper = if end.is_empty() {
-            Bound::Unbounded
-        } else {
-            Bound::Excluded(end)
+        let route = match end {
+            [] => self.routes.values().last()?,
+            _ => self.routes.split_at(end).0.last()?,
         };
-        let (_, route) = self
-            .routes
-            .range::<[u8], _>((Bound::Unbounded, upper))
-            .next_back()?;
         let reaches = route.span.end().is_empty() || (!end.is_empty() && &route.span.end()[..] >= end);
         reaches.then_some(route)
     }
 
     /// Number of routes.
     pub fn len(&self) -> usize {
-        self.routes.len()
+        self.routes.values().len()
     }
 
     /// All routes, in the order of their keys.
     pub fn routes(&self) -> impl Iterator<Item = &Route> {
-        self.routes.values().map(|route| &**route)
+        self.routes.values().iter().map(|route| &**route)
     }
 
     /// Whether nothing is known at all.
     pub fn is_empty(&self) -> bool {
-        self.routes.is_empty()
+        self.routes.values().is_empty()
     }
 
     /// Takes in a description of a range, and its leader if the teller knows it. Returns whether anything changed.
@@ -118,7 +124,7 @@ impl RangeCache {
                 changed = true;
             }
             if age == Age::Older {
-                self.cut_out(&old, &descriptor.span);
+                self.keep_remnants(&old, &descriptor.span);
                 let leader = leader
                     .or(old.leader)
                     .filter(|store| descriptor.replica_on(*store).is_some());
@@ -159,8 +165,9 @@ impl RangeCache {
     #[cfg(test)]
     pub fn validate(&self) {
         let mut last: Option<&Route> = None;
-        for (start, route) in &self.routes {
-            assert_eq!(start[..], route.span.start()[..]);
+        for route in self.routes.values() {
+            assert_eq!(self.routes.at_or_before(route.span.start()), Some(route));
+            assert_eq!(self.routes.split_at(route.span.start()).1.first(), Some(route));
             assert!(
                 route.descriptor.span.covers(&route.span),
                 "a route lies within its range"
@@ -185,9 +192,9 @@ impl RangeCache {
         let first = self
             .lookup(span.start())
             .map_or(span.start(), |route| route.span.start());
-        self.routes
-            .range::<[u8], _>((Bound::Included(&first[..]), Bound::Unbounded))
-            .map(|(_, route)| route)
+        let (_, from_there) = self.routes.split_at(first);
+        from_there
+            .iter()
             .take_while(|route| span.end().is_empty() || route.span.start() < span.end())
             .cloned()
             .collect()
@@ -213,26 +220,19 @@ impl RangeCache {
         changed
     }
 
-    /// Takes `hole` out of a route, leaving what lies on either side.
-    fn cut_out(&mut self, old: &Arc<Route>, hole: &Span) {
-        self.routes.remove(&old.span.start()[..]);
+    /// Keeps what a route has on either side of `hole`. If that is nothing on the left, it stays until what fills the hole takes its place.
+    fn keep_remnants(&mut self, old: &Route, hole: &Span) {
         let left = Span::new(old.span.start().clone(), hole.start().clone());
         let right = Span::new(hole.end().clone(), old.span.end().clone());
         if let Ok(span) = left
             && !hole.start().is_empty()
         {
-            self.put(Route {
-                span,
-                ..Route::clone(old)
-            });
+            self.put(Route::new(span, old.descriptor.clone(), old.leader));
         }
         if let Ok(span) = right
             && !hole.end().is_empty()
         {
-            self.put(Route {
-                span,
-                ..Route::clone(old)
-            });
+            self.put(Route::new(span, old.descriptor.clone(), old.leader));
         }
     }
 
@@ -243,17 +243,13 @@ impl RangeCache {
         leader: Option<StoreId>,
     ) -> bool {
         let Some(span) = piece else { return false };
-        self.put(Route {
-            span,
-            descriptor: descriptor.clone(),
-            leader,
-        });
+        self.put(Route::new(span, descriptor.clone(), leader));
         true
     }
 
     fn put(&mut self, route: Route) {
-        self.routes
-            .insert(SmallVec::from_slice(route.span.start()), Arc::new(route));
+        let start = route.span.start().clone();
+        self.routes.insert(&start, Arc::new(route));
     }
 
     /// Joins the neighbouring pieces of one description into one route, so that a range has one leader.
@@ -269,11 +265,7 @@ impl RangeCache {
                     let Ok(span) = Span::new(route.span.start().clone(), piece.span.end().clone()) else {
                         continue;
                     };
-                    *route = Route {
-                        span,
-                        leader: route.leader.or(piece.leader),
-                        ..route.clone()
-                    };
+                    *route = Route::new(span, route.descriptor.clone(), route.leader.or(piece.leader));
                     self.put(route.clone());
                 }
                 _ => joined = Some(Route::clone(&piece)),

@@ -301,16 +301,13 @@ mod tests {
             bounds: 1,
             membership: 1,
         };
-        Route {
+        let descriptor = Descriptor {
+            id: RangeId(1),
             span: span.clone(),
-            descriptor: Arc::new(Descriptor {
-                id: RangeId(1),
-                span,
-                epoch,
-                replicas: Vec::new(),
-            }),
-            leader: None,
-        }
+            epoch,
+            replicas: Vec::new(),
+        };
+        Route::new(span, Arc::new(descriptor), None)
     }
 
     const ID: TxnId = TxnId {

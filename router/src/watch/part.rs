@@ -163,11 +163,7 @@ mod tests {
             epoch,
             replicas: Vec::new(),
         };
-        let route = Route {
-            span: Span::everything(),
-            descriptor: Arc::new(descriptor),
-            leader: None,
-        };
+        let route = Route::new(Span::everything(), Arc::new(descriptor), None);
         let request: FeedRequest = proto::decode(&part.request(&route)).expect("a request");
         (request.span, request.after.map(|after| after.0))
     }
