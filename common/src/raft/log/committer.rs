@@ -149,7 +149,7 @@ impl Committer {
         let entries = writes.iter().map(|write| write.entries).sum();
         let durable = writes.iter().any(|write| write.durable);
         for write in &mut *writes {
-            rows.append(&mut write.rows);
+            rows.extend(write.rows.drain(..));
             match write.sweep.take() {
                 Some(SweepOrder::Purged(group, last)) => {
                     self.purges.insert(group, last);
@@ -230,8 +230,10 @@ impl Committer {
     fn succeed(&self, writes: &mut Vec<Write>, news: &News) {
         writes.iter().for_each(|write| write.done.look_ahead());
         let now = clock::now();
+        let mut waiters = Vec::with_capacity(writes.len());
         let done = writes.drain(..).map(|write| write.done);
-        news.tell(done.filter_map(|done| done.succeed(now, &self.metrics)).collect());
+        waiters.extend(done.filter_map(|done| done.succeed(now, &self.metrics)));
+        news.tell(waiters);
     }
 
     fn give_up(&self, error: Error, writes: Vec<Write>) {

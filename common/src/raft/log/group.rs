@@ -105,7 +105,7 @@ impl GroupLog {
             let mut rows = state.truncate_after(None);
             rows.extend(state.purge(applied));
             Ok(Some(Write {
-                rows,
+                rows: rows.into(),
                 entries: 0,
                 durable: true,
                 sweep: None,
@@ -220,7 +220,7 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
                 waiter,
             };
             Ok(Some(Write {
-                rows: state.save_vote(vote),
+                rows: state.save_vote(vote).into(),
                 entries: 0,
                 durable: true,
                 sweep: None,
@@ -275,7 +275,7 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
                 _group: Arc::clone(&self.group),
             };
             Ok((!rows.is_empty()).then_some(Write {
-                rows,
+                rows: rows.into(),
                 entries: 0,
                 durable: true,
                 sweep: None,
@@ -289,7 +289,7 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
         self.group.shared.queue.admit().await?;
         Ok(self.group.write(|state| {
             Ok(state.purge(log_id).map(|row| Write {
-                rows: vec![row],
+                rows: [row].into(),
                 entries: 0,
                 durable: false,
                 sweep: Some(SweepOrder::Purged(self.group.id, log_id.index)),

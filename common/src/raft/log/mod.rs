@@ -420,7 +420,7 @@ impl Shared {
         self.health.check()?;
         let (waiter, done) = oneshot::channel();
         self.queue.push(Write {
-            rows,
+            rows: rows.into(),
             entries: 0,
             durable,
             sweep,

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use openraft::storage::IOFlushed;
 use parking_lot::{Condvar, Mutex};
+use smallvec::SmallVec;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
@@ -33,9 +34,12 @@ const QUEUE_BYTES: usize = 64 * 1024 * 1024;
 /// What a write costs besides its rows.
 const WRITE_OVERHEAD_BYTES: usize = 256;
 
+/// The rows of a write: mostly one entry, where ranges are many.
+pub(super) type Rows = SmallVec<[Row; 1]>;
+
 /// Rows that belong into one batch, and who waits for them.
 pub(super) struct Write {
-    pub(super) rows: Vec<Row>,
+    pub(super) rows: Rows,
     /// Entries among the rows.
     pub(super) entries: usize,
     /// Whether the batch must be fsynced.
@@ -313,7 +317,7 @@ mod tests {
         let done = Done::Waiter(waiter);
         (
             Write {
-                rows: vec![row],
+                rows: [row].into(),
                 entries: 1,
                 durable: true,
                 sweep: None,

@@ -16,6 +16,7 @@ use super::database::{Row, Space};
 use super::error::Error;
 use super::keys::{self, ENTRY_KEY_BYTES, GroupId, GroupRow};
 use super::leaders::Leaders;
+use super::queue::Rows;
 use super::records::{self, ENTRY_HEADER_BYTES};
 
 /// A group's log.
@@ -49,7 +50,7 @@ pub(super) struct Tenure {
 /// Rows of an append.
 #[derive(Debug)]
 pub(super) struct Appended {
-    pub(super) rows: Vec<Row>,
+    pub(super) rows: Rows,
     pub(super) entries: usize,
     pub(super) stored: Stored,
 }
@@ -133,7 +134,7 @@ impl State {
         let mut block = Bytes::from(block);
         let block_bytes = block.len();
         let count = entries.len();
-        let mut rows = Vec::with_capacity(count + 1);
+        let mut rows = Rows::with_capacity(count);
         rows.extend(self.birth());
         let mut has_new_leader = false;
         for mut entry in entries {
