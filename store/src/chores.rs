@@ -13,6 +13,7 @@ use crate::host::Host;
 use crate::metrics::{self, Groups};
 use crate::read::lease::Voting;
 use crate::replica::Replica;
+use crate::replica::ahead::one_by_one;
 use crate::replica::retention::Compaction;
 use crate::{shortage, slow_disk};
 
@@ -42,16 +43,7 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
         mind_the_engine(&host, now);
         // What sleeps and was asked for nothing has nothing that waits, and nothing to compact.
         let everybody = round.is_multiple_of(ROUNDS_PER_ROLL_CALL);
-        let stirring: Vec<_> = host
-            .replicas()
-            .iter()
-            .filter(|replica| (everybody || replica.stirred()) && replica.tend(now))
-            .cloned()
-            .collect();
-        for replica in &stirring {
-            replica.turn_away_late(now);
-            replica.mind_silence(now);
-        }
+        let stirring = tend(&host, everybody, now);
         slow_disk::look(&host, &mut disk, &stirring, now);
         if everybody {
             shortage::look(&host, &mut shortages, now);
@@ -71,11 +63,29 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
     }
 }
 
+/// Looks after `everybody`, or those who have stirred; returns who stirs still.
+fn tend(host: &Host, everybody: bool, now: Instant) -> Vec<Arc<Replica>> {
+    let all = host.replicas();
+    let due: Vec<_> = all
+        .iter()
+        .filter(|replica| everybody || replica.stirred())
+        .collect();
+    let mut stirring = Vec::new();
+    for &replica in one_by_one(&due).filter(|replica| replica.tend(now)) {
+        replica.turn_away_late(now);
+        replica.mind_silence(now);
+        stirring.push(replica.clone());
+    }
+    stirring
+}
+
 /// One replica's compaction syncs what all of them have written, so others come along.
 async fn compact(replicas: &[Arc<Replica>], now: Instant) {
-    let wishes: Vec<_> = replicas.iter().map(|replica| replica.compaction(now)).collect();
+    let wishes: Vec<_> = one_by_one(replicas)
+        .map(|replica| replica.compaction(now))
+        .collect();
     let due = wishes.contains(&Compaction::Due);
-    for (replica, wish) in replicas.iter().zip(wishes) {
+    for (replica, wish) in one_by_one(replicas).zip(wishes) {
         if due && wish != Compaction::No {
             replica.compact().await;
         }
@@ -95,7 +105,7 @@ fn count(host: &Host) {
     let mut groups = Groups::default();
     let mut slowest = BTreeMap::new();
     let (mut leaders, mut followers) = (0, 0);
-    for replica in host.replicas().iter() {
+    for replica in one_by_one(&host.replicas()) {
         match replica.bed() {
             Some(bed) if bed.leads => leaders += 1,
             Some(_) => followers += 1,

@@ -12,6 +12,7 @@ use super::judge;
 use crate::host::Host;
 use crate::metrics::Cause;
 use crate::replica::Replica;
+use crate::replica::ahead::one_by_one;
 
 /// Most replicas roused in one look.
 const MAX_ROUSED: usize = 128;
@@ -61,9 +62,8 @@ impl Due {
 /// Rouses who has to be; how many.
 pub(super) fn in_turn(host: &Host, now: Instant) -> usize {
     let replicas = host.replicas();
-    replicas.iter().for_each(|replica| replica.mind_restraint(now));
-    let mut due: Vec<_> = replicas
-        .iter()
+    let mut due: Vec<_> = one_by_one(&replicas)
+        .inspect(|replica| replica.mind_restraint(now))
         .filter_map(|replica| Some((replica, due(replica, now)?)))
         .collect();
     let is_awake_leader = |replica: &&Arc<Replica>| !replica.is_still() && replica.leads();

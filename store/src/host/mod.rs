@@ -202,6 +202,13 @@ impl Host {
         Some(replica.clone())
     }
 
+    /// The same, for one who will only read from it.
+    pub(crate) fn replica_to_read(&self, range: RangeId) -> Option<Arc<Replica>> {
+        let replica = self.replicas.get(&range)?;
+        replica.ask_for_reading();
+        Some(replica.clone())
+    }
+
     /// All replicas that run here.
     pub(crate) fn replicas(&self) -> Arc<[Arc<Replica>]> {
         self.replicas.all()

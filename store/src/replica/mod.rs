@@ -5,6 +5,7 @@
 //! that of reads around it.
 
 pub(crate) mod admission;
+pub(crate) mod ahead;
 mod bounds;
 mod compaction;
 mod deferral;

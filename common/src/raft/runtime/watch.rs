@@ -186,6 +186,11 @@ impl<T> Drop for Sender<T> {
 }
 
 impl<T> Receiver<T> {
+    /// Asks for the memory of the value, which is about to be looked at.
+    pub fn ask_for(&self) {
+        prefetch::ask_for(&self.shared.value);
+    }
+
     fn poll_changed(&mut self, context: &Context<'_>) -> Poll<Result<(), RecvError>> {
         if let Some(news) = self.news() {
             return Poll::Ready(news);
