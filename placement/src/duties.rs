@@ -24,6 +24,7 @@ use crate::operator::judge::{Verdict, judge};
 use crate::operator::{Operator, Status, first};
 use crate::roster::Roster;
 use crate::schedule::burden;
+use crate::schedule::cadence;
 use crate::schedule::decision;
 use crate::schedule::driver::Weighed;
 use crate::state::StoreIntent;
@@ -32,12 +33,6 @@ use crate::{corrections, metrics, roster};
 
 /// How often everything is looked at when nothing calls for it.
 const TICK: Duration = Duration::from_millis(250);
-
-/// Least time between two looks of the schedulers.
-const SCHEDULE_EVERY: Duration = Duration::from_millis(200);
-
-/// One part in how many of the time the schedulers may look: the more ranges there are, the rarer they do.
-const LOOK_SHARE: u32 = 20;
 
 /// How often the metrics are brought up to date.
 const SURVEY_EVERY: Duration = Duration::from_secs(1);
@@ -140,7 +135,7 @@ async fn lead(member: &Arc<Member>) {
     tracing::info!(member = %member.name, "leads the placement driver");
     let roster = Roster::default();
     let (mut ticks, mut scheduled, mut surveyed) = (clock::every(TICK), None, None);
-    let mut took = Duration::ZERO;
+    let mut rest = cadence::SHORTEST;
     loop {
         let rests = clock::now();
         tokio::select! {
@@ -154,8 +149,8 @@ async fn lead(member: &Arc<Member>) {
         let round = async {
             learn(member, &lead).await?;
             move_along(member, &lead).await?;
-            if is_due(&mut scheduled, SCHEDULE_EVERY.max(took * LOOK_SHARE)) {
-                took = schedule(member, &lead).await?;
+            if is_due(&mut scheduled, rest) {
+                rest = schedule(member, &lead).await?;
             }
             Ok::<(), Error>(())
         };
@@ -327,8 +322,7 @@ async fn mind_the_first_range(member: &Member, lead: &Lead) -> Result<(), Error>
     Ok(())
 }
 
-/// Has the schedulers and the corrections look, and starts what they want. Returns how long the look took, during which
-/// nothing could be applied.
+/// Has the schedulers and the corrections look, and starts what they want. Returns how long they rest then.
 async fn schedule(member: &Member, lead: &Lead) -> Result<Duration, Error> {
     mind_the_first_range(member, lead).await?;
     let began = clock::now();
@@ -338,7 +332,8 @@ async fn schedule(member: &Member, lead: &Lead) -> Result<Duration, Error> {
         plans.paces.observe(view);
         plans.driver.weigh(view)
     });
-    let took = clock::now().duration_since(began);
+    let is_idle = member.group.shared().state().operators.running().next().is_none();
+    let rest = cadence::rest(clock::now().duration_since(began), is_idle && weighed.is_empty());
     for store in member.look(lead, emptied) {
         let command = Command::Retire {
             store,
@@ -371,7 +366,7 @@ async fn schedule(member: &Member, lead: &Lead) -> Result<Duration, Error> {
             .decisions
             .note(scheduler, idea, verdict, clock::wall_ms());
     }
-    Ok(took)
+    Ok(rest)
 }
 
 /// The stores that were to be emptied and are: the map knows no replica on them, and neither do they, unless they are down.

@@ -6,6 +6,7 @@
 
 mod balance;
 pub mod burden;
+pub mod cadence;
 pub mod decision;
 pub mod departure;
 pub mod driver;
