@@ -15,9 +15,6 @@ use crate::exit::{Failure, Outcome};
 /// Settings that are lists, which environment and flags write with commas.
 const LISTS: [&str; 3] = ["placement", "members", "routers"];
 
-/// Settings that are tables, which the environment writes as `name=value` with commas.
-const TABLES: [&str; 1] = ["labels"];
-
 /// Settings that are text, even where that reads as a number.
 const TEXTS: [&str; 2] = ["adopt", "name"];
 
@@ -85,7 +82,7 @@ fn from_environment(role: &str, environment: impl Iterator<Item = (OsString, OsS
     Ok(settings)
 }
 
-/// The environment knows only text: what reads as a TOML value is that value.
+/// The environment knows only text. It writes a table as `name=value` with commas.
 fn typed(setting: &str, text: &str) -> Value {
     let parts = || text.split(',').map(str::trim).filter(|part| !part.is_empty());
     if TEXTS.contains(&setting) {
@@ -94,14 +91,19 @@ fn typed(setting: &str, text: &str) -> Value {
     if LISTS.contains(&setting) {
         return Value::Array(parts().map(|part| Value::String(part.to_owned())).collect());
     }
-    if TABLES.contains(&setting) {
+    let table = |read: fn(&str) -> Value| {
         let pairs = parts().map(|part| part.split_once('=').unwrap_or((part, "")));
-        return Value::Table(
-            pairs
-                .map(|(name, value)| (name.to_owned(), Value::String(value.to_owned())))
-                .collect(),
-        );
+        Value::Table(pairs.map(|(name, text)| (name.to_owned(), read(text))).collect())
+    };
+    match setting {
+        "labels" => table(|text| Value::String(text.to_owned())),
+        "limits" => table(scalar),
+        _ => scalar(text),
     }
+}
+
+/// What reads as a number or a truth value is that; all else is text.
+fn scalar(text: &str) -> Value {
     let parsed = format!("value = {text}")
         .parse::<Table>()
         .ok()
@@ -168,6 +170,16 @@ mod tests {
                 .max_waiting,
             7
         );
+    }
+
+    #[test]
+    fn the_environment_has_limits_as_numbers_and_labels_as_text() {
+        let limits = toml::toml! {
+            max_scans = 8
+            wave_wait_ms = 0
+        };
+        assert_eq!(typed("limits", "max_scans=8, wave_wait_ms=0"), limits.into());
+        assert_eq!(typed("labels", "rack=7"), toml::toml! { rack = "7" }.into());
     }
 
     #[test]
