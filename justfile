@@ -28,7 +28,7 @@ beside-the-release:
     trap - EXIT
 
 [private]
-without-the-release: lint docs deploy-check console third-party test (sim "--seeds" "40") sim-falls sim-planted (faults "--brief")
+without-the-release: lint docs deploy-check console test (sim "--seeds" "40") sim-falls sim-planted (faults "--brief")
 
 # Formatting
 format:
@@ -36,7 +36,6 @@ format:
 
 # Lints, in every target; warnings are errors
 lint:
-    bash third_party/check.sh
     cargo clippy --workspace --all-targets --features holdfast-tests/endurance,holdfast-tests/faults,holdfast-bench/etcd -- -D warnings
 
 # The documentation builds without a warning
@@ -60,13 +59,6 @@ schemathesis:
 # Every test, those on clusters of real processes too
 test *args:
     cargo test --workspace {{args}}
-
-# Without four modules of openraft that our patch does not touch: their tests go by the wall clock, and fail on a machine that pauses
-# The unit tests of the crates that we carry a patch for, theirs and ours, with the features that Holdfast uses
-third-party *args:
-    cargo test --manifest-path third_party/Cargo.toml --target-dir "${CARGO_TARGET_DIR:-target}/third-party" --locked --lib --quiet \
-        --no-default-features --features fjall/lz4,fjall/bytes_1,fjall/metrics,openraft/tokio-rt -- \
-        --skip core::tick:: --skip ::watch_progress:: --skip metrics::wait_test:: --skip ::backoff_consumer:: {{args}}
 
 # Minutes of load and change on real processes, with figures; `just endurance growth` runs one of them, HOLDFAST=PATH names another build
 endurance *args:

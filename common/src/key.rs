@@ -10,7 +10,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::MAX_KEY_BYTES;
-use crate::prefetch;
 
 /// Why bytes are not a key or a span.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -182,8 +181,6 @@ impl Span {
 
     /// Whether `key` lies in it.
     pub fn contains(&self, key: &[u8]) -> bool {
-        prefetch::uses(&self.start[..]);
-        prefetch::uses(&self.end[..]);
         key >= &self.start[..] && (self.end.is_empty() || key < &self.end[..])
     }
 

@@ -18,7 +18,6 @@ pub mod load;
 pub mod net;
 pub mod origin;
 pub mod placement_client;
-pub mod prefetch;
 pub mod proto;
 pub mod range;
 pub mod revision;

@@ -254,7 +254,7 @@ impl Parts<'_> {
             agreed.map_err(|error| Error::Group(error.to_string()))?;
         }
         // Every command may be one that somebody waits for at another member.
-        let network = outbound.group(GROUP, me, |_| false);
+        let network = outbound.group(GROUP, me, |_| false, entries.disk_reads());
         let raft = Raft::new(me, Arc::new(raft_config), network, entries, machine).await;
         let raft = raft.map_err(|error| Error::Group(error.to_string()))?;
         let group = Group::new(raft.clone(), addresses);

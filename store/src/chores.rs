@@ -13,7 +13,6 @@ use crate::host::Host;
 use crate::metrics::{self, Groups};
 use crate::read::lease::Voting;
 use crate::replica::Replica;
-use crate::replica::ahead::one_by_one;
 use crate::replica::retention::Compaction;
 use crate::{shortage, slow_disk};
 
@@ -71,7 +70,7 @@ fn tend(host: &Host, everybody: bool, now: Instant) -> Vec<Arc<Replica>> {
         .filter(|replica| everybody || replica.stirred())
         .collect();
     let mut stirring = Vec::new();
-    for &replica in one_by_one(&due).filter(|replica| replica.tend(now)) {
+    for replica in due.into_iter().filter(|replica| replica.tend(now)) {
         replica.turn_away_late(now);
         replica.mind_silence(now);
         stirring.push(replica.clone());
@@ -81,11 +80,11 @@ fn tend(host: &Host, everybody: bool, now: Instant) -> Vec<Arc<Replica>> {
 
 /// One replica's compaction syncs what all of them have written, so others come along.
 async fn compact(replicas: &[Arc<Replica>], now: Instant) {
-    let wishes: Vec<_> = one_by_one(replicas)
+    let wishes: Vec<_> = replicas.iter()
         .map(|replica| replica.compaction(now))
         .collect();
     let due = wishes.contains(&Compaction::Due);
-    for (replica, wish) in one_by_one(replicas).zip(wishes) {
+    for (replica, wish) in replicas.iter().zip(wishes) {
         if due && wish != Compaction::No {
             replica.compact().await;
         }
@@ -105,7 +104,7 @@ fn count(host: &Host) {
     let mut groups = Groups::default();
     let mut slowest = BTreeMap::new();
     let (mut leaders, mut followers) = (0, 0);
-    for replica in one_by_one(&host.replicas()) {
+    for replica in host.replicas().iter() {
         match replica.bed() {
             Some(bed) if bed.leads => leaders += 1,
             Some(_) => followers += 1,

@@ -47,9 +47,6 @@ pub struct Config {
     /// Longest such time, milliseconds; also how long a leader's lease lasts. A leader whose store does not answer any more is replaced
     /// as soon as the lease is over; any other that is gone, within twice this: 1.5 s by default.
     pub raft_election_max_ms: u64,
-    /// How long writes may gather for the followers of a range that a majority does without, milliseconds; never longer than
-    /// `raft_election_max_ms`. The last copy of a write is made so much later, and writes take less work. 0 sends each to all at once.
-    pub raft_spare_gather_ms: u64,
     /// How long a leader must have led undisturbed before the replicas of its range stop their timers, milliseconds, and work on
     /// without; 0 for never.
     pub hibernate_after_ms: u64,
@@ -105,7 +102,6 @@ impl Default for Config {
             raft_heartbeat_ms: 150,
             raft_election_min_ms: 450,
             raft_election_max_ms: 750,
-            raft_spare_gather_ms: 750,
             hibernate_after_ms: 5_000,
             hibernate_crowd: 256,
             rebuild_damaged: false,

@@ -71,7 +71,7 @@ impl StoreService {
         let Some((get, reply)) = decode::<GetRequest>(request, reply) else {
             return;
         };
-        let Some(replica) = self.host.replica_to_read(get.target.range) else {
+        let Some(replica) = self.host.replica(get.target.range) else {
             let error = missing(&self.host, get.target, get.key.as_bytes());
             return WaitingRead::Get(get, reply).refuse(&error);
         };
@@ -85,7 +85,7 @@ impl StoreService {
         let Some((get, reply)) = decode::<GetRequest>(request, reply) else {
             return;
         };
-        let Some(replica) = self.host.replica_to_read(get.target.range) else {
+        let Some(replica) = self.host.replica(get.target.range) else {
             let error = missing(&self.host, get.target, get.key.as_bytes());
             return WaitingRead::Explain(get, reply, request.arrived).refuse(&error);
         };
@@ -101,7 +101,7 @@ impl StoreService {
         let Some((scan, reply)) = decode::<ScanRequest>(request, reply) else {
             return;
         };
-        let Some(replica) = self.host.replica_to_read(scan.target.range) else {
+        let Some(replica) = self.host.replica(scan.target.range) else {
             let error = missing(&self.host, scan.target, scan.span.start());
             return WaitingRead::Scan(scan, reply).refuse(&error);
         };
@@ -112,7 +112,6 @@ impl StoreService {
     }
 
     fn gather(&self, conn: ConnId, replica: Arc<Replica>, read: WaitingRead) {
-        replica.read_footprint.ask_for();
         self.gathered.entry(conn).or_default().reads.push((replica, read));
     }
 
@@ -353,7 +352,6 @@ impl Service for StoreService {
         gathered.reads.reserve(reads.len().min(EXPECTED_READS));
         drop(gathered);
         for replica in proposers {
-            let _run = replica.write_footprint.run();
             replica.propose();
         }
         if !reads.is_empty() {

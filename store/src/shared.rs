@@ -5,7 +5,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use holdfast_common::prefetch;
 use holdfast_common::raft::types::LogId;
 use holdfast_common::range::Descriptor;
 use holdfast_common::revision::Revision;
@@ -102,7 +101,6 @@ impl SharedRange {
     /// The present state, for a check that takes no time: applying waits while the guard is held, so never hold it across
     /// an await.
     pub fn read(&self) -> RwLockReadGuard<'_, RangeView> {
-        prefetch::uses(&self.0.view);
         self.0.view.read()
     }
 
@@ -158,7 +156,6 @@ impl SharedRange {
     }
 
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut RangeView) -> T) -> T {
-        prefetch::uses(&*self.0);
         change(&mut self.0.view.write())
     }
 }

@@ -321,7 +321,6 @@ fn timings(config: &Config) -> RaftTimings {
         heartbeat: Duration::from_millis(config.raft_heartbeat_ms),
         election_min: Duration::from_millis(config.raft_election_min_ms),
         election_max: Duration::from_millis(config.raft_election_max_ms),
-        spare_gather: Duration::from_millis(config.raft_spare_gather_ms.min(config.raft_election_max_ms)),
         ..RaftTimings::default()
     }
 }

@@ -31,7 +31,7 @@ pub mod tcp;
 #[cfg(test)]
 mod tests;
 
-pub use client::{Call, Caller, Client, ClientConfig, Lane, OpenStream, Peer, ResponseStream};
+pub use client::{Call, Client, ClientConfig, Lane, OpenStream, Peer, ResponseStream};
 pub use conn::KeepAlive;
 pub use error::{CloseReason, Error, ErrorCode};
 pub use frame::{MAX_BODY_BYTES, MAX_FRAME_BYTES, STREAM_WINDOW};

@@ -106,10 +106,9 @@ pub enum Payload {
 pub enum Appended {
     /// All entries are durable in the receiver's log.
     Success,
-    /// The receiver's log is durable and equal up to here only.
-    UpTo(Option<LogId>),
-    /// The receiver's log does not have `prev`.
-    Conflict,
+    /// The receiver's log does not contain `prev`. Carries the end of that log (`None` if it is
+    /// empty), from which the leader chooses its next probe, like etcd's reject hint.
+    Conflict(Option<LogId>),
     /// The receiver has seen this higher vote; the sender leads no more.
     HigherVote(Vote),
 }

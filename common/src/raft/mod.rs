@@ -6,6 +6,5 @@ pub mod lsm;
 pub mod metrics;
 pub mod network;
 pub mod pledge;
-pub mod runtime;
 pub mod tables;
 pub mod types;

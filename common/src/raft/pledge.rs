@@ -23,7 +23,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::clock::{self, Instant};
-use crate::prefetch;
 use crate::raft::types::Vote;
 
 /// The word of this store to one other, for the replicas here that follow leaders there.
@@ -166,7 +165,6 @@ impl Pledge {
 
     /// Since when a majority has stood by this leader of `term`, as far as it was noted.
     pub fn backed(&self, term: u64) -> Option<Instant> {
-        prefetch::uses(self);
         match self.0.lock().side {
             Side::Backed { term: backed, since } if backed == term => Some(since),
             _ => None,

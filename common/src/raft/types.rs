@@ -10,16 +10,14 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use openraft::RaftTypeConfig;
-use openraft::impls::{BoxedErrorSource, InlineBatch};
+use openraft::impls::{BoxedErrorSource, InlineBatch, TokioRuntime};
 use openraft::raft::responder::Responder;
 use openraft::vote::RaftLeaderId;
 use serde::{Deserialize, Serialize};
 
 use crate::clock::{self, Instant};
 use crate::ids::{ReplicaId, StoreId};
-use crate::prefetch;
 use crate::proto::kv::{self, WriteOutcome};
-use crate::raft::runtime::Runtime;
 
 /// Openraft's type table.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -92,7 +90,7 @@ impl RaftTypeConfig for TypeConfig {
     type Vote = Vote;
     type Payload = Payload;
     type Entry = Entry;
-    type AsyncRuntime = Runtime;
+    type AsyncRuntime = TokioRuntime;
     type Responder<T>
         = Callback<T>
     where
@@ -103,13 +101,6 @@ impl RaftTypeConfig for TypeConfig {
         T: Send + 'static;
     type ErrorSource = BoxedErrorSource;
 
-    fn notes_memory() -> bool {
-        prefetch::is_learning()
-    }
-
-    fn uses_memory<T: ?Sized>(value: &T) {
-        prefetch::uses(value);
-    }
 }
 
 /// The handle of a group whose state machine is `SM`.

@@ -95,7 +95,7 @@ fn raft() -> Vec<Seed> {
     ];
     vec![
         encoded("append", "", &append.encode()),
-        message("appended", "", &Ok::<_, Refusal>(Appended::UpTo(Some(LAST)))),
+        message("appended", "", &Ok::<_, Refusal>(Appended::Conflict(Some(LAST)))),
         message("vote", "", &vote),
         message("vote-answer", "", &Ok::<_, Refusal>(answer)),
         message("transfer", "", &transfer),

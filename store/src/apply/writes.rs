@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use holdfast_common::key::Key;
-use holdfast_common::prefetch;
 use holdfast_common::proto::kv::{self, Committed, Condition, Mutation, Once, WriteOutcome};
 use holdfast_common::proto::txn::TxnStep;
 use holdfast_common::range::Descriptor;
@@ -37,7 +36,6 @@ pub(super) fn apply(
     if state.merge != Merge::No && !failpoint::merge_fence_is_ignored() {
         return Ok(refuse_while_merging(state, writes));
     }
-    prefetch::uses(&*state.descriptor);
     let next = state.last_revision.advance_to(stamp);
     let mut entry = Entry {
         index,

@@ -91,29 +91,6 @@ async fn a_leadership_is_handed_over_though_nobody_waits_for_it_any_more() {
 }
 
 #[tokio::test]
-async fn whoever_is_to_lead_next_has_what_there_is_before_it_is_asked() {
-    // No heartbeat brings the spare anything meanwhile.
-    let timers = Timers {
-        heartbeat: 20_000,
-        ..Timers::without_elections()
-    };
-    let cluster = Cluster::with_first_range_and(3, timers).await;
-    let leader = cluster.store(1).host.replica(FIRST).unwrap();
-    let voters = leader.membership().voter_ids().collect();
-    let [spare] = judge::spares(FIRST, leader.id, &voters)[..] else {
-        panic!("a majority of three does without one");
-    };
-    // The first is sent to all at once, those after it gather for the spare.
-    for value in ["1", "2", "3"] {
-        cluster.write("a", value).await;
-    }
-    let last = leader.raft.metrics().borrow_watched().last_log_index;
-    leader.enlist(spare, PATIENCE).await;
-    assert!(leader.matched(spare) >= last);
-    cluster.stop_all().await;
-}
-
-#[tokio::test]
 async fn a_leadership_goes_to_nobody_who_could_not_take_it() {
     let mut cluster = Cluster::with_first_range(3).await;
     let leader = cluster.await_leader(FIRST).await;

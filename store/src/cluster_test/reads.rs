@@ -6,7 +6,6 @@ use holdfast_common::clock;
 use holdfast_common::key::Span;
 use holdfast_common::proto::kv::{Consistency, Error, ScanAnswer, ScanRequest};
 use holdfast_common::proto::method;
-use holdfast_common::raft::network::COMMIT_TOLD_WITHIN;
 
 use super::{Cluster, FIRST, PATIENCE, eventually, key, text};
 use crate::read::lease::Lease;
@@ -105,35 +104,6 @@ async fn any_replica_answers_a_stale_read_and_says_how_stale() {
         .try_read(&cluster.address(follower), target, "a", Consistency::Linearizable)
         .await;
     assert!(matches!(linearizable, Err(Error::NotLeader { .. })));
-    cluster.stop_all().await;
-}
-
-#[tokio::test]
-async fn a_follower_that_has_deferred_commits_says_so_and_needs_no_more_writes_to_catch_up() {
-    let cluster = Cluster::with_first_range(3).await;
-    let replica = |store| cluster.store(store).host.replica(FIRST).unwrap();
-    let follower = eventually("a deferred commit", || async {
-        cluster.write("a", "1").await;
-        (1..=3).find(|store| !replica(*store).deferred_by().is_zero())
-    })
-    .await;
-    let ((_, target), address) = (cluster.target(&key("a")).unwrap(), cluster.address(follower));
-    let answer = cluster.try_read(&address, target, "a", Consistency::Stale).await;
-    assert!(replica(follower).was_read_from());
-    let deferred_by = || replica(follower).deferred_by();
-    assert!(u128::from(answer.unwrap().staleness_ms) >= deferred_by().as_millis());
-    eventually("all that was committed", || async {
-        deferred_by().is_zero().then_some(())
-    })
-    .await;
-    for _ in 0..60 {
-        let answer = cluster.try_read(&address, target, "a", Consistency::Stale).await;
-        answer.unwrap();
-        // A pace at which appends tell of a few commits each, ahead of the heartbeats: those would be deferred.
-        clock::sleep(COMMIT_TOLD_WITHIN / 10).await;
-        cluster.write("a", "2").await;
-        assert!(deferred_by().is_zero(), "though it is read from");
-    }
     cluster.stop_all().await;
 }
 

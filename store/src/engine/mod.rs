@@ -165,12 +165,6 @@ impl Engine {
         Ok(stored.map(Bytes::from))
     }
 
-    /// The records of these keys are about to be [read](Self::get): asks for the memory of those that were written lately, all at once.
-    pub fn look_ahead<'a>(&self, keys: impl Iterator<Item = &'a Key>) {
-        let keys = keys.map(|key| RecordKey::new(key.as_bytes()));
-        self.0.shared.pending.read().look_ahead(keys);
-    }
-
     /// Notes an error that says that the database can't be relied upon any more: see [`Engine::failure`].
     pub fn distrust(&self, error: Error) -> Error {
         note(&self.0.shared.failure, error)

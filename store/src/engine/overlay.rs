@@ -12,7 +12,6 @@
 
 use bytes::Bytes;
 use hashbrown::HashTable;
-use holdfast_common::prefetch;
 use smallvec::SmallVec;
 
 use super::batch::Row;
@@ -28,9 +27,6 @@ const CANDIDATES: usize = 8;
 
 /// Most times that is done under one hold of the lock, so that readers never wait long.
 const MAX_LOOKS: usize = 64;
-
-/// Most keys that are looked ahead for at a time.
-const MAX_AHEAD: usize = 128;
 
 /// See the module.
 pub(crate) struct Overlay {
@@ -72,21 +68,7 @@ impl Overlay {
     /// The value of `key`, or its removal; none when only the database knows.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
         let version = self.rows.find(self.hash.of(key), |version| version.is_of(key));
-        let value = version?.value.as_ref();
-        Some(value.inspect(|value| prefetch::ask_for_first(value)).cloned())
-    }
-
-    /// Asks for the memory that [`get`](Self::get) will take for these keys. The table leads to a row and the row to its value: each of these
-    /// steps is taken for all keys before the next, so that they wait together.
-    pub(crate) fn look_ahead(&self, keys: impl Iterator<Item = impl AsRef<[u8]>>) {
-        let hashes = keys.take(MAX_AHEAD).map(|key| self.hash.of(key.as_ref()));
-        let hashes: SmallVec<[u64; MAX_AHEAD]> = hashes.collect();
-        // Without a look at the keys, which is what would wait.
-        let likely = || hashes.iter().filter_map(|hash| self.rows.find(*hash, |_| true));
-        likely().for_each(prefetch::ask_for);
-        if hashes.len() > 1 {
-            prefetch::ask_for_shared(likely().filter_map(|version| version.value.as_ref()));
-        }
+        Some(version?.value.clone())
     }
 
     /// Enters a row of the batch numbered `written`, which is the newest.

@@ -54,11 +54,6 @@ impl Pending {
         self.overlay.get(key)
     }
 
-    /// See [`Overlay::look_ahead`].
-    pub(crate) fn look_ahead(&self, keys: impl Iterator<Item = impl AsRef<[u8]>>) {
-        self.overlay.look_ahead(keys);
-    }
-
     /// Makes a batch visible and queues it.
     pub(crate) fn write(&mut self, batch: Batch) {
         self.last += 1;

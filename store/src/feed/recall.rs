@@ -100,7 +100,6 @@ fn up_to(last: Revision, mut told: Told) -> Told {
 
 /// Tells the leader of the range what this replica remembers.
 pub(crate) fn remind(replica: Arc<Replica>, recall: Recall, reply: Reply) {
-    replica.note_reader();
     tokio::spawn(async move {
         let wait = replica.raft.wait(Some(CATCHING_UP));
         // One that lags for longer tells what it has: that may be all that the leader lacks.

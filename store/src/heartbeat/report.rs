@@ -13,7 +13,6 @@ use holdfast_common::range::Descriptor;
 use super::rates::Rates;
 use crate::load::{Totals, judge};
 use crate::replica::Replica;
-use crate::replica::ahead::one_by_one;
 use crate::shared::RangeView;
 
 /// Requests sampled a second, about, at a busy range.
@@ -91,7 +90,7 @@ impl Reporter {
     /// Reports on `replicas`, as they are now. Ranges with more to do than `sample_above` units a second are sampled.
     pub(super) fn reports(&mut self, replicas: &[Arc<Replica>], sample_above: u64) -> Vec<ReplicaReport> {
         let now = clock::now();
-        let reports = one_by_one(replicas).map(|replica| {
+        let reports = replicas.iter().map(|replica| {
             let (stirred, view) = (replica.stirred(), replica.shared.get());
             let observed = self.observe(replica, &view, sample_above, now);
             if stirred || !observed.rates.is_measured() || observed.rates.load() != Load::default() {

@@ -220,14 +220,6 @@ pub(crate) fn rank(range: RangeId, me: ReplicaId, leader: ReplicaId, voters: &[R
     u32::try_from(place).unwrap_or(u32::MAX)
 }
 
-/// The followers of `leader` that it needs for no majority: the last to follow it.
-pub(crate) fn spares(range: RangeId, leader: ReplicaId, voters: &BTreeSet<ReplicaId>) -> Vec<ReplicaId> {
-    let voters: Vec<_> = voters.iter().copied().collect();
-    let is_needed = |me: &ReplicaId| (rank(range, *me, leader, &voters) as usize) < voters.len() / 2;
-    let others = voters.iter().filter(|voter| **voter != leader);
-    others.filter(|voter| !is_needed(voter)).copied().collect()
-}
-
 #[cfg(test)]
 #[path = "judge_test.rs"]
 mod tests;

@@ -280,26 +280,3 @@ fn heirs_have_different_ranks_and_take_turns() {
         0
     );
 }
-
-#[test]
-fn a_leader_needs_its_first_heirs_and_spares_the_rest() {
-    let voters = |count: u64| (1..=count).map(ReplicaId).collect::<BTreeSet<_>>();
-    for range in (1..=6).map(RangeId) {
-        for (count, spared) in [(1, 0), (2, 0), (3, 1), (4, 1), (5, 2)] {
-            let voters = voters(count);
-            let spares = spares(range, ReplicaId(1), &voters);
-            assert_eq!(spares.len(), spared, "of {count}");
-            let all: Vec<_> = voters.iter().copied().collect();
-            let worst_heir = voters
-                .iter()
-                .filter(|voter| **voter != ReplicaId(1) && !spares.contains(voter))
-                .map(|voter| rank(range, *voter, ReplicaId(1), &all))
-                .max();
-            let best_spare = spares
-                .iter()
-                .map(|voter| rank(range, *voter, ReplicaId(1), &all))
-                .min();
-            assert!(best_spare.is_none() || worst_heir < best_spare);
-        }
-    }
-}

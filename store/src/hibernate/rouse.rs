@@ -12,7 +12,6 @@ use super::judge;
 use crate::host::Host;
 use crate::metrics::Cause;
 use crate::replica::Replica;
-use crate::replica::ahead::one_by_one;
 
 /// Most replicas roused in one look.
 const MAX_ROUSED: usize = 128;
@@ -62,7 +61,7 @@ impl Due {
 /// Rouses who has to be; how many.
 pub(super) fn in_turn(host: &Host, now: Instant) -> usize {
     let replicas = host.replicas();
-    let mut due: Vec<_> = one_by_one(&replicas)
+    let mut due: Vec<_> = replicas.iter()
         .inspect(|replica| replica.mind_restraint(now))
         .filter_map(|replica| Some((replica, due(replica, now)?)))
         .collect();

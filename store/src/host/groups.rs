@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use holdfast_common::clock;
 use holdfast_common::ids::{RangeId, ReplicaId};
-use holdfast_common::prefetch;
 use holdfast_common::proto::raft::SnapshotHeader;
-use holdfast_common::raft::network::{Delivery, Groups, Leader};
+use holdfast_common::raft::network::{Groups, Leader};
 use holdfast_common::raft::types::Raft;
 use tokio::sync::Notify;
 
@@ -29,24 +28,6 @@ impl Groups<RangeMachine> for Host {
             .filter(|running| running.id == replica)?;
         running.hear(leader);
         Some(running.raft.clone())
-    }
-
-    fn deliver(
-        &self,
-        range: RangeId,
-        replica: ReplicaId,
-        leader: Leader,
-        delivery: Delivery,
-    ) -> Option<Delivery> {
-        let running = self
-            .replicas
-            .get(&range)
-            .inspect(|running| prefetch::ask_for::<Replica>(running));
-        let Some(running) = running.filter(|running| running.id == replica) else {
-            return Some(delivery);
-        };
-        running.follow(leader, delivery);
-        None
     }
 
     fn may_vote(&self, range: RangeId, replica: ReplicaId, given_up: Option<u64>) -> bool {

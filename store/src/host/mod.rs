@@ -20,10 +20,9 @@ use dashmap::DashMap;
 use futures::{StreamExt, TryStreamExt, stream};
 use holdfast_common::clock::{self, Instant};
 use holdfast_common::ids::{RangeId, ReplicaId};
-use holdfast_common::prefetch;
 use holdfast_common::proto::placement::StepError;
 use holdfast_common::raft::log::LogEngine;
-use holdfast_common::raft::network::{Outbound, RaftTimings};
+use holdfast_common::raft::network::{CanDelayCommit, Outbound, RaftTimings};
 use holdfast_common::raft::types::{Raft, TypeConfig};
 use openraft::errors::Fatal;
 use openraft::{Config, ConfigError};
@@ -197,16 +196,7 @@ impl Host {
 
     /// The replica of a range that runs here.
     pub(crate) fn replica(&self, range: RangeId) -> Option<Arc<Replica>> {
-        let replica = self.replicas.get(&range)?;
-        prefetch::ask_for(&**replica);
-        Some(replica.clone())
-    }
-
-    /// The same, for one who will only read from it.
-    pub(crate) fn replica_to_read(&self, range: RangeId) -> Option<Arc<Replica>> {
-        let replica = self.replicas.get(&range)?;
-        replica.ask_for_reading();
-        Some(replica.clone())
+        self.replicas.get(&range).map(|replica| replica.clone())
     }
 
     /// All replicas that run here.
@@ -321,10 +311,9 @@ impl Host {
         if let Some(applied) = shared.get().applied {
             log.give_way(applied).await?;
         }
-        let network = self
-            .outbound
-            .group(range, replica, |command| command::is_writes(&command.0));
-        let (hush, spares, horizon) = (network.hush(), network.spares(), network.horizon());
+        let is_write: CanDelayCommit = |command| command::is_writes(&command.0);
+        let network = self.outbound.group(range, replica, is_write, log.disk_reads());
+        let (hush, paused, horizon) = (network.hush(), network.paused(), network.horizon());
         let raft = Raft::new(replica, self.config.clone(), network, log, machine).await;
         let raft = raft.map_err(|fatal| Error::Group { range, fatal })?;
         self.site.ranges.insert(range, replica, shared.clone());
@@ -333,7 +322,7 @@ impl Host {
             shared,
             machines,
             hush,
-            spares,
+            paused,
             horizon,
             pledge,
         };

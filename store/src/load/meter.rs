@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use holdfast_common::clock;
 use holdfast_common::load::{read_units, write_units};
-use holdfast_common::prefetch;
 use parking_lot::Mutex;
 
 /// Most requests that a sample holds; older ones go first.
@@ -79,7 +78,6 @@ impl Meter {
 
     /// Counts writes that were carried out together, each with its key and the bytes of key and value.
     pub(crate) fn write<'a>(&self, writes: impl Iterator<Item = (&'a [u8], usize)>) {
-        prefetch::uses(self);
         let (mut count, mut total) = (0, 0);
         for (key, bytes) in writes {
             let bytes = bytes as u64;

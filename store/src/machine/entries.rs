@@ -111,7 +111,6 @@ impl RangeMachine {
             let keys = run.keys().map(|key| keys::record(key.as_bytes())).collect();
             self.engine.fetch(keys).await;
         }
-        self.engine.look_ahead(run.keys());
         let answer = self.write(run, last)?;
         run.clear();
         Ok(Done::since(begun, answer))

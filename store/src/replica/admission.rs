@@ -1,7 +1,6 @@
 //! Whether a request may go on at this replica: pure checks of what it names against what the replica holds.
 
 use holdfast_common::key::Span;
-use holdfast_common::prefetch;
 use holdfast_common::proto::kv::Target;
 use holdfast_common::range::Descriptor;
 
@@ -50,7 +49,6 @@ pub(crate) fn span(descriptor: &Descriptor, target: Target, span: &Span) -> Resu
 }
 
 fn bounds(descriptor: &Descriptor, target: Target) -> Result<(), Refusal> {
-    prefetch::uses(descriptor);
     if descriptor.epoch.bounds == target.bounds {
         Ok(())
     } else {

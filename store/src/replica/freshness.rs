@@ -9,7 +9,6 @@
 use std::time::Duration;
 
 use holdfast_common::clock::{self, Instant};
-use holdfast_common::raft::network::COMMIT_TOLD_WITHIN;
 use holdfast_common::raft::types::{LogId, Vote};
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -43,24 +42,6 @@ impl Known {
 }
 
 impl Replica {
-    /// Somebody cares for what this replica has applied, though it does not lead: for a while no commit is [deferred](super::deferral).
-    pub(crate) fn note_reader(&self) {
-        self.deferral.lock().note_read(clock::now());
-    }
-
-    /// Whether anybody ever did.
-    #[cfg(test)]
-    pub(crate) fn was_read_from(&self) -> bool {
-        self.deferral.lock().was_read_from()
-    }
-
-    /// By how much what it has applied may be late for that.
-    #[cfg(test)]
-    pub(crate) fn deferred_by(&self) -> Duration {
-        let applied = self.metrics.borrow_watched().last_applied;
-        self.deferral.lock().delay(applied)
-    }
-
     /// At most how long ago this replica was up to date, milliseconds, when that is known at once.
     pub(crate) fn staleness_ms(&self) -> Option<u64> {
         let standing = self.standing();
@@ -77,22 +58,20 @@ impl Replica {
     /// As [`staleness_ms`](Self::staleness_ms), after asking the core.
     pub(crate) async fn learn_staleness_ms(&self) -> u64 {
         let asked = clock::now();
-        self.note_reader();
         let heard = self
             .raft
             .with_raft_state(|state| {
                 let committed = state.cluster_committed().cloned();
                 let is_all = tells_all(state.vote_ref(), committed.as_ref());
                 let heard = state.vote_last_modified().filter(|_| is_all);
-                let told = told_within(state.log_ids.last(), committed.as_ref());
-                (heard.map(|heard| heard.elapsed() + told), committed)
+                (heard.map(|heard| heard.elapsed()), committed)
             })
             .await;
         let mut known = self.freshness.0.lock();
         known.asked = Some(asked);
         if let Ok((Some(age), committed)) = heard
             && self.metrics.borrow_watched().last_applied >= committed
-            && let Some(at) = asked.checked_sub(age + self.deferral.lock().delay(committed))
+            && let Some(at) = asked.checked_sub(age)
             && self.site.dormitory.pulse.vouches_for(at)
         {
             known.up_to_date = known.up_to_date.max(Some(at));
@@ -118,16 +97,6 @@ fn leading_ms(standing: &Standing) -> u64 {
 /// process, and one that another follower tells of with the moment of the telling.
 fn tells_all(vote: &Vote, committed: Option<&LogId>) -> bool {
     vote.is_committed() && committed.is_some_and(|last| last.leader_id.term == vote.leader_id().term)
-}
-
-/// How old what a leader told last may have been when it did: with entries after the last that is known to be committed, there may
-/// have been more that were.
-fn told_within<L: PartialOrd>(last: Option<L>, committed: Option<L>) -> Duration {
-    if last > committed {
-        COMMIT_TOLD_WITHIN
-    } else {
-        Duration::ZERO
-    }
 }
 
 fn millis(age: Duration) -> u64 {
@@ -171,11 +140,4 @@ mod tests {
         assert!(!tells_all(&candidate, committed(4).as_ref()));
     }
 
-    #[test]
-    fn entries_that_may_be_committed_make_a_replica_older() {
-        assert_eq!(told_within(Some(7), Some(7)), Duration::ZERO);
-        assert_eq!(told_within(Some(8), Some(7)), COMMIT_TOLD_WITHIN);
-        assert_eq!(told_within(Some(1), None), COMMIT_TOLD_WITHIN);
-        assert_eq!(told_within::<u64>(None, None), Duration::ZERO);
-    }
 }

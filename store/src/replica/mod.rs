@@ -5,10 +5,8 @@
 //! that of reads around it.
 
 pub(crate) mod admission;
-pub(crate) mod ahead;
 mod bounds;
 mod compaction;
-mod deferral;
 pub(crate) mod fence;
 pub(crate) mod freshness;
 pub(crate) mod held;
@@ -32,9 +30,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use holdfast_common::clock::{self, Instant};
 use holdfast_common::ids::{RangeId, ReplicaId};
-use holdfast_common::prefetch::Footprint;
 use holdfast_common::proto::kv;
-use holdfast_common::raft::network::{Horizon, Hush, Spares};
+use holdfast_common::raft::network::{Horizon, Hush, PausedFollowers};
 use holdfast_common::raft::pledge::Pledge;
 use holdfast_common::raft::types::{Membership, Raft, StoredMembership, TypeConfig};
 use holdfast_common::range::Descriptor;
@@ -49,7 +46,6 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::deferral::Deferral;
 use self::fence::Fence;
 use self::freshness::Freshness;
 use self::held::Writes;
@@ -90,8 +86,8 @@ pub(crate) struct Group {
     pub(crate) machines: TaskTracker,
     /// Holds its heartbeats back.
     pub(crate) hush: Hush,
-    /// Whom it need not send entries to at once.
-    pub(crate) spares: Spares,
+    /// Followers to which replication is paused.
+    pub(crate) paused: PausedFollowers,
     /// Which entries it sends to nobody any more.
     pub(crate) horizon: Horizon,
     /// What it promised.
@@ -127,18 +123,13 @@ pub(crate) struct Replica {
     voting: Mutex<Option<(Arc<StoredMembership>, Voting)>>,
     /// What is asked of it.
     pub load: Meter,
-    /// The memory that it takes to answer a read.
-    pub read_footprint: Footprint<11>,
-    /// The memory that it takes to let a write or an append in.
-    pub write_footprint: Footprint<15>,
     freshness: Freshness,
-    deferral: Mutex<Deferral>,
     retention: Mutex<Retention>,
     rest: Rest,
     restraint: Restraint,
     ticks: Mutex<Ticks>,
     hush: Hush,
-    spares: Spares,
+    paused: PausedFollowers,
     /// Whether there is no majority without stores that run short of room.
     is_cramped: AtomicBool,
     horizon: Horizon,
@@ -163,7 +154,7 @@ impl Replica {
             shared,
             machines,
             hush,
-            spares,
+            paused,
             horizon,
             pledge,
         } = group;
@@ -184,16 +175,13 @@ impl Replica {
             renounced_term: AtomicU64::new(0),
             voting: Mutex::default(),
             load: Meter::default(),
-            read_footprint: Footprint::default(),
-            write_footprint: Footprint::default(),
             freshness: Freshness::default(),
-            deferral: Mutex::default(),
             retention: Mutex::default(),
             rest: Rest::awake(&site.dormitory.crowd),
             restraint: Restraint::default(),
             ticks: Mutex::default(),
             hush,
-            spares,
+            paused,
             is_cramped: AtomicBool::new(false),
             horizon,
             pledge,

@@ -7,7 +7,6 @@
 use std::collections::VecDeque;
 
 use holdfast_common::limits::{MAX_ENTRY_BYTES, MAX_ENTRY_WRITES};
-use holdfast_common::prefetch;
 
 /// Most entries of one range that are proposed and not answered.
 pub(crate) const MAX_IN_FLIGHT: u8 = 2;
@@ -72,7 +71,6 @@ impl<T> Queue<T> {
         if self.held || self.cuts > 0 || self.in_flight >= MAX_IN_FLIGHT || self.waiting.is_empty() {
             return None;
         }
-        prefetch::uses(&self.waiting[0]);
         let mut bytes = 0;
         let fitting = self
             .waiting

@@ -1,9 +1,7 @@
 //! Where requests arrive at a replica: they are let in, by the rules of [`admission`], or told where to go instead.
-//! A leader's appends pass here, too, on their way to the group.
 
 use holdfast_common::key::Span;
 use holdfast_common::proto::kv::{self, LeaderHint, Target};
-use holdfast_common::raft::network::{Delivery, Leader};
 
 use super::Replica;
 use super::admission::{self, Admitted, Refusal};
@@ -12,15 +10,6 @@ use crate::hibernate::rouse;
 use crate::state::Merge;
 
 impl Replica {
-    /// Hands an append of `leader` to the group, with a commit that may be [deferred](super::deferral).
-    pub(crate) fn follow(&self, leader: Leader, mut delivery: Delivery) {
-        self.write_footprint.ask_for();
-        let _run = self.write_footprint.run();
-        self.hear(Some(leader));
-        self.deferral.lock().defer(&mut delivery.append, delivery.arrived);
-        delivery.submit(&self.raft);
-    }
-
     /// The answer to a client that has come for the leader. Should that be lost, this range has another elected before those that nobody asks for.
     pub(crate) fn refer(&self) -> kv::Error {
         rouse::for_a_client(self);

@@ -14,7 +14,6 @@ use std::time::Duration;
 use holdfast_common::clock::{self, Instant};
 use holdfast_common::ids::{ReplicaId, StoreId};
 use holdfast_common::net::Lane;
-use holdfast_common::prefetch;
 use holdfast_common::proto::hibernation::{Bedtime, Wake};
 use holdfast_common::proto::raft::{self, Route};
 use holdfast_common::proto::{self, method};
@@ -112,7 +111,6 @@ impl State {
 impl Replica {
     /// Whether its timers are stopped.
     pub(crate) fn is_still(&self) -> bool {
-        prefetch::uses(&self.rest.still);
         self.rest.still.load(Ordering::SeqCst)
     }
 

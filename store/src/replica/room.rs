@@ -14,8 +14,7 @@ use holdfast_common::ids::{ReplicaId, StoreId};
 use super::Replica;
 use crate::hibernate::liveness::Contact;
 
-/// Most entries that a follower may lack to count for a majority without those that are left alone. No spare is ever so far behind, and to get
-/// them takes a moment.
+/// Maximum lag, in entries, of a follower that counts toward a quorum without the paused followers.
 const MAX_LAG: u64 = 4_096;
 
 impl Replica {
@@ -26,7 +25,7 @@ impl Replica {
 
     /// Whether a follower is sent nothing until its store has room.
     pub(crate) fn leaves_alone(&self, follower: ReplicaId) -> bool {
-        self.spares.leaves_alone(follower)
+        self.paused.contains(follower)
     }
 
     /// Looks at who of the others lies on a store that runs `short`. To be called regularly as long as there are such stores, and once more
@@ -41,7 +40,7 @@ impl Replica {
             Means::default()
         };
         self.is_cramped.store(means.is_cramped, Ordering::Relaxed);
-        let again = self.spares.leave_alone(means.left_alone);
+        let again = self.paused.replace(means.left_alone);
         if !again.is_empty() {
             let raft = self.raft.clone();
             // What they lack is sent at once. A group that has just ended has nothing to send.

@@ -19,7 +19,6 @@ use holdfast_common::proto::{self, method};
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::Replica;
-use crate::hibernate::liveness::Contact;
 use crate::hibernate::{self, judge};
 use crate::read::lease::Voting;
 
@@ -148,30 +147,10 @@ impl Replica {
         incarnation.is_some()
     }
 
-    /// Says which followers a majority does without, while it leads: the last heirs, so that the first have every entry when they are needed. None
-    /// while a store of its group does not answer.
-    pub(super) fn spare_followers(&self, leads: bool) {
-        let membership = self.stored_membership();
-        self.spares
-            .set(match membership.membership().get_joint_config().as_slice() {
-                [voters] if leads && voters.contains(&self.id) && self.all_answer() => {
-                    judge::spares(self.range, self.id, voters)
-                }
-                _ => Vec::new(),
-            });
-    }
-
-    /// Whether no other store of its group is suspected to be gone.
-    fn all_answer(&self) -> bool {
-        let (liveness, now) = (&self.site.dormitory.liveness, clock::now());
-        let is_suspected = |store| matches!(liveness.contact(store, now), Contact::Suspected(_));
-        !self.fellow_stores().into_iter().any(is_suspected)
-    }
-
-    /// Spares nobody any more, and waits until `follower` has what there is now: from a transfer until the next leader has that, nobody
-    /// takes writes. False if it has not after `patience`.
-    pub(crate) async fn enlist(&self, follower: ReplicaId, patience: Duration) -> bool {
-        self.spares.set(Vec::new());
+    /// Waits until `follower` has replicated the current end of the log. Returns false if it has
+    /// not after `patience`. The range accepts no writes during a leadership transfer, so the
+    /// target should catch up before the transfer starts.
+    pub(crate) async fn wait_until_caught_up(&self, follower: ReplicaId, patience: Duration) -> bool {
         let mut metrics = self.metrics.clone();
         let last = metrics.borrow_watched().last_log_index;
         let has_it = async {
@@ -202,7 +181,6 @@ impl Replica {
         if there.is_empty() || !self.leads() {
             return;
         }
-        self.spare_followers(true);
         let raft = self.raft.clone();
         // A group that has just ended has nothing to send.
         tokio::spawn(async move { raft.trigger().reset_backoff(there).await.ok() });

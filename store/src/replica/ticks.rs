@@ -1,7 +1,6 @@
-//! When a replica's group is woken to look at its timers.
+//! Enables and disables openraft's heartbeat and election timers for one replica.
 //!
-//! openraft does that five times in a heartbeat interval, to send heartbeats or to campaign. A replica that may do neither has no use for it, though it is
-//! awake: and that is each of thousands after their store was started, whose ticks alone would leave no time for their elections.
+//! A hibernated replica runs neither timer, so thousands of idle ranges cause no wake-ups.
 
 use super::Replica;
 
@@ -17,8 +16,12 @@ pub(super) struct Ticks {
 }
 
 impl Ticks {
-    fn are_needed(&self) -> bool {
-        !self.sleeps && (self.leads || self.campaigns)
+    fn heartbeat_timer(&self) -> bool {
+        !self.sleeps && self.leads
+    }
+
+    fn election_timer(&self) -> bool {
+        !self.sleeps && self.campaigns
     }
 }
 
@@ -28,13 +31,14 @@ impl Replica {
         let mut ticks = self.ticks.lock();
         change(&mut ticks);
         let config = self.raft.runtime_config();
-        config.elect(ticks.campaigns);
-        config.tick(ticks.are_needed());
+        config.elect(ticks.election_timer());
+        config.tick(ticks.heartbeat_timer());
     }
 
     /// Whether its group is woken for its timers.
     #[cfg(test)]
     pub(crate) fn is_ticking(&self) -> bool {
-        self.ticks.lock().are_needed()
+        let ticks = self.ticks.lock();
+        ticks.heartbeat_timer() || ticks.election_timer()
     }
 }

@@ -27,7 +27,6 @@ pub(super) async fn run(replica: Arc<Replica>) {
         let follows = follows(&states.borrow_watched());
         replica.note_leader(follows);
         let leads = leads(&replica, &states.borrow_watched());
-        replica.spare_followers(leads);
         if leads != led {
             led = leads;
             replica.set_ticks(|ticks| ticks.leads = leads);

@@ -18,7 +18,6 @@ use futures::FutureExt;
 use holdfast_common::clock::{self, Instant};
 use holdfast_common::limits::MAX_ENTRY_BYTES;
 use holdfast_common::net::Reply;
-use holdfast_common::prefetch;
 use holdfast_common::proto;
 use holdfast_common::proto::kv::{Act, Error, ExplainedWrite, Mutation, WriteOutcome};
 use holdfast_common::proto::txn::TxnStep;
@@ -27,6 +26,7 @@ use holdfast_common::revision::Revision;
 use openraft::errors::{ClientWriteError, ForwardReason, LinearizableReadError, RaftError};
 use openraft::raft::ClientWriteResult;
 use openraft::raft::linearizable_read::LinearizerOption;
+use tokio::task::unconstrained;
 
 use super::Replica;
 use super::queue::Full;
@@ -130,8 +130,6 @@ impl Replica {
 
     /// Proposes what waits, as far as entries in flight allow; or answers it, if another is to lead.
     pub(crate) fn propose(self: &Arc<Self>) {
-        prefetch::uses(&self.writes);
-        prefetch::uses(&*self.raft);
         if self.leaves_writes_to_others() {
             return self.turn_away(&Error::NotReady(
                 "the disk under the log of the range's leader hangs".to_owned(),
@@ -185,7 +183,8 @@ impl Replica {
         let callback = Callback::timed(move |result, committed| in_flight.land(result, committed));
         // The core's queue always has room: of each range two entries are under way at most. Were there none, or has the core
         // stopped, the callback is dropped, and with it the writes are answered.
-        let _ = self.raft.client_write_ff(entry, Some(callback)).now_or_never();
+        // Without `unconstrained`, tokio's cooperative scheduling could postpone the send.
+        let _ = unconstrained(self.raft.client_write_ff(entry, Some(callback))).now_or_never();
     }
 
     /// A quorum's acknowledgement renews the lease that openraft asks for before it appends; then what was held is

@@ -39,16 +39,9 @@ pub(super) fn answer_soon(reads: Vec<(Arc<Replica>, WaitingRead)>) {
 
 /// Answers linearizable reads that arrived together, with one look at the lease of each range.
 fn answer_together(reads: Vec<(Arc<Replica>, WaitingRead)>, arrived: Instant) {
-    if let Some((replica, _)) = reads.first() {
-        replica
-            .site
-            .engine
-            .look_ahead(reads.iter().filter_map(|(_, read)| read.key()));
-    }
     let mut looked: Option<(Arc<Replica>, Lease)> = None;
     let (mut held, mut gets) = (false, false);
     for (replica, read) in reads {
-        let run = replica.read_footprint.run();
         let lease = match &looked {
             Some((known, lease)) if Arc::ptr_eq(known, &replica) => *lease,
             _ => replica.lease(),
@@ -63,7 +56,6 @@ fn answer_together(reads: Vec<(Arc<Replica>, WaitingRead)>, arrived: Instant) {
             (Lease::Lapsed, read) => join_round(&replica, read),
             (Lease::NotLeader, read) => read.refuse(&replica.refer()),
         }
-        drop(run);
         held |= lease == Lease::Held;
         gets |= is_get && lease == Lease::Held;
         looked = Some((replica, lease));

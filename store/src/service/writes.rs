@@ -99,8 +99,6 @@ fn leader(host: &Host, target: Target, write: &Write) -> Result<Arc<Replica>, Er
 }
 
 fn may_propose(replica: &Replica, target: Target, write: &Write) -> Result<(), Error> {
-    replica.write_footprint.ask_for();
-    let _run = replica.write_footprint.run();
     let admitted = replica.admit_key(target, write.key.as_bytes())?;
     if !replica.serves() {
         return Err(replica.refer());

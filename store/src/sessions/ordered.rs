@@ -4,7 +4,6 @@ use std::cmp::Ordering;
 use std::collections::VecDeque;
 use std::mem;
 
-use holdfast_common::prefetch;
 
 /// Room for so many values is kept, though nothing needs it.
 const SPARE: usize = 32;
@@ -109,7 +108,7 @@ impl<K: Copy + Ord, V> Ordered<K, V> {
 
     /// Where the key is, or belongs.
     fn place(&self, key: K) -> Result<usize, usize> {
-        let Some((last, _)) = self.0.back().inspect(|last| prefetch::uses(*last)) else {
+        let Some((last, _)) = self.0.back() else {
             return Err(0);
         };
         match key.cmp(last) {

@@ -51,7 +51,7 @@ impl Replica {
         // Few entries may be long in coming: their follower takes turns with all that lack much at its store.
         // With a slow disk here, the core may wait for that and take note of no answer; and to stay is no better.
         let patience = CATCHES_UP_WITHIN * self.site.dormitory.heartbeat;
-        if !self.site.slow_disks.is_here() && !self.enlist(to, patience).await {
+        if !self.site.slow_disks.is_here() && !self.wait_until_caught_up(to, patience).await {
             return Err(StepError::Busy(format!("replica {to} is still catching up")));
         }
         self.transfer(to).await
@@ -108,7 +108,7 @@ impl Replica {
     /// It has not, for long. It is still to leave.
     pub(crate) async fn transfer(self: &Arc<Self>, to: ReplicaId) -> Result<(), StepError> {
         // If that takes long, the transfer will, too: there may be more reason for it than for the wait.
-        self.enlist(to, self.site.dormitory.heartbeat).await;
+        self.wait_until_caught_up(to, self.site.dormitory.heartbeat).await;
         // It goes on when nobody waits any more.
         let seen_off = tokio::spawn(self.clone().see_off(to));
         match clock::timeout(2 * self.site.terms.lease, seen_off).await {

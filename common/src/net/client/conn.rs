@@ -297,15 +297,13 @@ impl ClientConn {
     }
 
     fn expire(&self, now: Instant) {
-        let (sent, late, expired) = {
+        let (sent, expired) = {
             let mut table = self.table.lock();
             (
                 !matches!(table.phase, Phase::Opening { .. }),
-                table.pending.late(now),
                 table.pending.expire(now),
             )
         };
-        late.iter().for_each(|caller| caller.late());
         for (id, entry) in expired {
             if sent && matches!(entry.waiter, Waiter::Stream(_)) {
                 self.wire.push(FrameKind::Cancel, id, Bytes::new());

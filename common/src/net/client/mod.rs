@@ -220,15 +220,6 @@ impl Client {
     }
 }
 
-/// Waits for the answer to a call, see [`Peer::call_for`]. Whoever tells it anything must not be blocked.
-pub trait Caller: Send + Sync + 'static {
-    /// How the call went. Comes once, from the task that reads the connection; when the call fails at once, before it returns.
-    fn answered(&self, outcome: Result<Bytes, Error>);
-
-    /// There is no answer yet, by the time asked for or a little later.
-    fn late(&self);
-}
-
 /// A peer of a [`Client`], by one [`Lane`].
 #[derive(Clone, Debug)]
 pub struct Peer {
@@ -270,27 +261,6 @@ impl Peer {
             body,
             deadline,
             waiter: Waiter::Callback(Box::new(done)),
-        });
-    }
-
-    /// Like [`call_with`](Self::call_with), for somebody who wants to hear of it if there is no answer by `late_at`: that takes no timer of
-    /// their own.
-    pub fn call_for(
-        &self,
-        method: u16,
-        body: Bytes,
-        deadline: Instant,
-        late_at: Instant,
-        caller: Arc<dyn Caller>,
-    ) {
-        self.link.submit(NewCall {
-            method,
-            body,
-            deadline,
-            waiter: Waiter::Caller {
-                caller,
-                late_at: Some(late_at),
-            },
         });
     }
 

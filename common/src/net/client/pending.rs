@@ -12,7 +12,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::Caller;
 use super::stream::Inbox;
 use crate::clock::Instant;
 use crate::net::error::{Error, ErrorCode};
@@ -30,11 +29,6 @@ pub(super) enum Waiter {
     Call(oneshot::Sender<Outcome>),
     /// A function.
     Callback(Box<dyn FnOnce(Outcome) + Send>),
-    /// Somebody who is also told once that there is no answer yet, about `late_at`.
-    Caller {
-        caller: Arc<dyn Caller>,
-        late_at: Option<Instant>,
-    },
     /// A stream: an answer is its only item, an error its end.
     Stream(Arc<Inbox>),
 }
@@ -46,27 +40,7 @@ impl Waiter {
             // The caller may have lost interest.
             Self::Call(sender) => drop(sender.send(outcome)),
             Self::Callback(done) => done(outcome),
-            Self::Caller { caller, .. } => caller.answered(outcome),
             Self::Stream(inbox) => inbox.finish(outcome),
-        }
-    }
-
-    /// When it is to be told that there is no answer yet.
-    fn late_at(&self) -> Option<Instant> {
-        match self {
-            Self::Caller { late_at, .. } => *late_at,
-            _ => None,
-        }
-    }
-
-    /// Who is to be told so now.
-    fn take_late(&mut self, now: Instant) -> Option<Arc<dyn Caller>> {
-        match self {
-            Self::Caller { caller, late_at } if late_at.is_some_and(|at| at <= now) => {
-                *late_at = None;
-                Some(caller.clone())
-            }
-            _ => None,
         }
     }
 
@@ -87,7 +61,6 @@ impl fmt::Debug for Waiter {
         f.write_str(match self {
             Self::Call(_) => "Call",
             Self::Callback(_) => "Callback",
-            Self::Caller { .. } => "Caller",
             Self::Stream(_) => "Stream",
         })
     }
@@ -111,7 +84,7 @@ pub(super) struct Entry {
 }
 
 /// The table. Invariants: `len` slots are taken and all others are in `free`; `alarm` is set and no later than any
-/// deadline while one is pending, nor than the time at which somebody is to be told that there is no answer yet.
+/// deadline while one is pending.
 #[derive(Debug, Default)]
 pub(super) struct Pending {
     slots: Vec<Slot>,
@@ -139,7 +112,6 @@ impl Pending {
 
     /// Takes a call in; tells its id, and whether the alarm is earlier for it.
     pub(super) fn insert(&mut self, waiter: Waiter, deadline: Instant) -> (u64, bool) {
-        let due = waiter.late_at().map_or(deadline, |at| at.min(deadline));
         let entry = Some(Entry {
             waiter,
             deadline: Some(deadline),
@@ -154,9 +126,9 @@ impl Pending {
                 (self.slots.len() - 1) as u32
             }
         };
-        let earlier = self.alarm.is_none_or(|alarm| due < alarm);
+        let earlier = self.alarm.is_none_or(|alarm| deadline < alarm);
         if earlier {
-            self.alarm = Some(due);
+            self.alarm = Some(deadline);
         }
         let generation = self.slots[index as usize].generation;
         (u64::from(generation) << 32 | u64::from(index), earlier)
@@ -176,29 +148,22 @@ impl Pending {
         Some(entry)
     }
 
-    /// Who waits for longer than expected, each once. To be asked before [`expire`](Self::expire).
-    pub(super) fn late(&mut self, now: Instant) -> Vec<Arc<dyn Caller>> {
-        let waiting = self.slots.iter_mut().filter_map(|slot| slot.entry.as_mut());
-        waiting.filter_map(|entry| entry.waiter.take_late(now)).collect()
-    }
-
     /// Takes all calls out whose deadline has passed, and sets the alarm for the others.
     pub(super) fn expire(&mut self, now: Instant) -> Vec<(u64, Entry)> {
         let mut due = Vec::new();
         let mut earliest: Option<Instant> = None;
         for (index, slot) in self.slots.iter().enumerate() {
             let Some(Entry {
-                waiter,
                 deadline: Some(deadline),
+                ..
             }) = &slot.entry
             else {
                 continue;
             };
-            let next = waiter.late_at().map_or(*deadline, |at| at.min(*deadline));
             if *deadline <= now {
                 due.push(u64::from(slot.generation) << 32 | index as u64);
-            } else if earliest.is_none_or(|earliest| next < earliest) {
-                earliest = Some(next);
+            } else if earliest.is_none_or(|earliest| *deadline < earliest) {
+                earliest = Some(*deadline);
             }
         }
         self.alarm = earliest.map(|deadline| deadline.max(now + ALARM_GRAIN));
@@ -228,7 +193,6 @@ impl Pending {
 #[cfg(test)]
 mod tests {
     use std::collections::HashMap;
-    use std::sync::atomic::{AtomicUsize, Ordering};
 
     use proptest::prelude::*;
 
@@ -291,39 +255,6 @@ mod tests {
             }
             prop_assert_eq!(pending.drain().len(), model.len());
             prop_assert_eq!(pending.len(), 0);
-        }
-    }
-
-    #[derive(Default)]
-    struct Patient(AtomicUsize);
-
-    impl Caller for Patient {
-        fn answered(&self, _: Outcome) {}
-
-        fn late(&self) {
-            self.0.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-
-    #[test]
-    fn who_waits_for_long_is_told_so_once() {
-        let start = clock::now();
-        let at = |ms| start + Duration::from_millis(ms);
-        let patient = Arc::new(Patient::default());
-        let mut pending = Pending::default();
-        for late_ms in [100, 200] {
-            let waiter = Waiter::Caller {
-                caller: patient.clone(),
-                late_at: Some(at(late_ms)),
-            };
-            pending.insert(waiter, at(1_000));
-        }
-        assert_eq!(pending.alarm(), Some(at(100)));
-        for (now, alarm, told) in [(100, 200, 1), (150, 200, 1), (200, 1_000, 2)] {
-            pending.late(at(now)).iter().for_each(|caller| caller.late());
-            assert!(pending.expire(at(now)).is_empty());
-            assert_eq!(pending.alarm(), Some(at(alarm)));
-            assert_eq!(patient.0.load(Ordering::Relaxed), told);
         }
     }
 

@@ -74,8 +74,7 @@ fn append() -> impl Strategy<Value = Append> {
 fn appended() -> impl Strategy<Value = Appended> {
     prop_oneof![
         Just(Appended::Success),
-        option::of(log_id()).prop_map(Appended::UpTo),
-        Just(Appended::Conflict),
+        option::of(log_id()).prop_map(Appended::Conflict),
         vote().prop_map(Appended::HigherVote),
     ]
 }

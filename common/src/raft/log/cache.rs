@@ -12,16 +12,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 
-use crate::prefetch;
 use crate::raft::types::{Entry, Payload};
 
 use super::records;
 
 /// What an entry costs besides its encoded bytes.
 const ENTRY_OVERHEAD_BYTES: usize = size_of::<Cached>() + 64;
-
-/// Most entries whose memory is asked for at a time.
-const MOST_AHEAD: usize = 128;
 
 /// How much all groups together keep.
 #[derive(Debug)]
@@ -130,16 +126,6 @@ impl Cache {
         cached.map(|cached| &cached.entry)
     }
 
-    /// Asks for the memory of the first of these entries: where a range is written to now and then, they lie far apart.
-    pub(super) fn look_ahead(&self, range: Range<u64>) {
-        let ahead = || self.range(range.clone()).take(MOST_AHEAD);
-        ahead().for_each(prefetch::ask_for);
-        prefetch::ask_for_shared(ahead().filter_map(|entry| match &entry.payload {
-            Payload::Normal(command) => Some(&command.0),
-            Payload::Blank | Payload::Membership(_) => None,
-        }));
-    }
-
     /// Forgets the entries from `index` on.
     pub(super) fn truncate_from(&mut self, index: u64) {
         while self.entries.back().is_some_and(|last| last.index() >= index) {
@@ -150,7 +136,6 @@ impl Cache {
 
     /// Forgets the entries up to `index`, inclusive.
     pub(super) fn purge_to(&mut self, index: u64) {
-        self.look_ahead(0..index);
         while self.entries.front().is_some_and(|first| first.index() <= index) {
             self.forget_first();
         }

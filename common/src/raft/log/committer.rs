@@ -18,7 +18,6 @@ use tokio::runtime::Handle;
 
 use crate::clock;
 use crate::failpoint::{self, Step};
-use crate::prefetch;
 use crate::raft::journal::{Acknowledged, SEAL_KEY, Seal};
 use crate::raft::lsm::MemtableBound;
 
@@ -163,7 +162,6 @@ impl Committer {
         }
         let commit = self.commits.load(Ordering::Relaxed) + 1;
         rows.extend(self.seal(commit));
-        rows.iter().for_each(|row| prefetch::ask_for_first(&row.key));
         keep_last_of_each_key(rows);
         let bytes = rows.iter().map(Row::bytes).sum();
         self.database.commit(rows.drain(..))?;
@@ -228,7 +226,6 @@ impl Committer {
 
     /// Tells everybody whose writes these were.
     fn succeed(&self, writes: &mut Vec<Write>, news: &News) {
-        writes.iter().for_each(|write| write.done.look_ahead());
         let now = clock::now();
         let mut waiters = Vec::with_capacity(writes.len());
         let done = writes.drain(..).map(|write| write.done);

@@ -11,9 +11,9 @@ use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tokio_util::task::TaskTracker;
 
 use crate::clock;
-use crate::prefetch;
 use crate::raft::pledge::Pledge;
 use crate::raft::types::{Entry, LeaderId, LogId, TypeConfig, Vote};
 
@@ -41,6 +41,7 @@ pub(super) struct Group {
     pub(super) shared: Arc<Shared>,
     pub(super) state: Mutex<State>,
     pub(super) pledge: Arc<Pledge>,
+    pub(super) disk_reads: TaskTracker,
     /// Why the group could not be loaded.
     pub(super) unusable: Option<Error>,
 }
@@ -48,7 +49,6 @@ pub(super) struct Group {
 impl Group {
     /// An error if the group or the whole log can no longer be used.
     pub(super) fn check(&self, state: &State) -> Result<(), Error> {
-        prefetch::uses(self);
         if let Some(error) = &self.unusable {
             return Err(error.clone());
         }
@@ -86,6 +86,12 @@ impl GroupLog {
     /// What the replica promised: no vote that breaks it is saved before it has run out.
     pub fn pledge(&self) -> Arc<Pledge> {
         Arc::clone(&self.group.pledge)
+    }
+
+    /// Tracks replication reads that are waiting for the disk. Flow control uses it to distinguish
+    /// a stream that is reading entries from one that has nothing to send.
+    pub fn disk_reads(&self) -> TaskTracker {
+        self.group.disk_reads.clone()
     }
 
     /// Has the log begin anew behind `applied` if it ends in what contradicts that. A follower applies what its leader says is

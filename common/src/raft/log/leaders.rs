@@ -4,7 +4,6 @@
 //! change, in a thousand logs. So a log notes where each leader's entries begin, in a row of its own that changes when the
 //! leader does.
 
-use crate::prefetch;
 use crate::raft::types::LogId;
 
 /// The first entry of each leader, in order. What lies before the first of them is not known: a log that an older build
@@ -30,7 +29,6 @@ impl Leaders {
         if self
             .0
             .last()
-            .inspect(|begin| prefetch::uses(*begin))
             .is_some_and(|begin| begin.leader_id == entry.leader_id)
         {
             return false;

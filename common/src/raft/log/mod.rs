@@ -408,6 +408,7 @@ impl Shared {
             shared: Arc::clone(self),
             state: Mutex::new(state),
             pledge: Arc::default(),
+            disk_reads: Default::default(),
             unusable,
         });
         groups.insert(id, Known::Used(Arc::downgrade(&group)));

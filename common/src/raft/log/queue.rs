@@ -16,7 +16,6 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
 use crate::clock::Instant;
-use crate::prefetch;
 use crate::raft::types::{TypeConfig, Vote};
 
 use super::database::Row;
@@ -83,13 +82,6 @@ impl Done {
         match self {
             Self::Append { since, .. } => Some(*since),
             _ => None,
-        }
-    }
-
-    /// Asks for the memory that [`succeed`](Self::succeed) takes.
-    pub(super) fn look_ahead(&self) {
-        if let Self::Append { group, .. } = self {
-            prefetch::ask_for(&group.state);
         }
     }
 

@@ -52,6 +52,7 @@ impl Group {
     }
 
     async fn read_apart(self: Arc<Self>, range: Range<u64>) -> Result<Vec<Entry>, Error> {
+        let _in_progress = self.disk_reads.token();
         let reader = Arc::clone(&self.shared.readers).acquire_owned().await;
         let read = blocking::run(move || {
             let read = self.read(range, MAX_READ_BYTES);
@@ -137,7 +138,6 @@ impl Read {
         if next < cached {
             return Some((next, cached - 1));
         }
-        state.cache.look_ahead(next..end);
         for entry in state.cache.range(next..end) {
             if self.left == 0 {
                 break;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult, TransferLeaderError,
+    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, TransferLeaderError,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
@@ -146,41 +146,35 @@ pub(super) fn from_beat(beat: wire::Beat) -> AppendEntriesRequest<TypeConfig> {
     }
 }
 
-pub(super) fn appended(response: AppendEntriesResponse<TypeConfig>) -> wire::Appended {
-    match response {
-        AppendEntriesResponse::Success => wire::Appended::Success,
-        AppendEntriesResponse::PartialSuccess(upto) => wire::Appended::UpTo(upto.map(log_id)),
-        AppendEntriesResponse::Conflict => wire::Appended::Conflict,
-        AppendEntriesResponse::HigherVote(higher) => wire::Appended::HigherVote(vote(higher)),
+pub(super) fn appended(result: AppendResult<TypeConfig>) -> wire::Appended {
+    match result {
+        Ok(_) => wire::Appended::Success,
+        Err(AppendError::Conflict { log_id: _, hint }) => {
+            let last = hint.and_then(|hint| hint.log_ids.last().copied());
+            wire::Appended::Conflict(last.map(log_id))
+        }
+        Err(AppendError::HigherVote(higher)) => wire::Appended::HigherVote(vote(higher)),
     }
 }
 
-pub(super) fn from_appended(appended: wire::Appended) -> AppendEntriesResponse<TypeConfig> {
-    match appended {
-        wire::Appended::Success => AppendEntriesResponse::Success,
-        wire::Appended::UpTo(upto) => AppendEntriesResponse::PartialSuccess(upto.map(from_log_id)),
-        wire::Appended::Conflict => AppendEntriesResponse::Conflict,
-        wire::Appended::HigherVote(higher) => AppendEntriesResponse::HigherVote(from_vote(higher)),
-    }
-}
-
-/// What an append from behind `prev` up to `last` came to. openraft panics on a conflict where there is nothing to
-/// conflict with, and takes any success for a fact.
-pub(super) fn stream_result(
+/// Converts the response to an append of the entries in `(prev, last]`. openraft trusts its peers,
+/// so this rejects a conflict that the request cannot have caused.
+pub(super) fn append_result(
     appended: wire::Appended,
     prev: Option<LogId>,
     last: Option<LogId>,
-) -> Result<StreamAppendResult<TypeConfig>, Implausible> {
-    let possible = match appended {
-        wire::Appended::Conflict => prev.is_some(),
-        wire::Appended::UpTo(upto) => (prev..=last).contains(&upto.map(from_log_id)),
-        wire::Appended::Success | wire::Appended::HigherVote(_) => true,
-    };
-    if possible {
-        Ok(from_appended(appended).into_stream_result(prev, last))
-    } else {
-        Err(Implausible::Answer)
-    }
+) -> Result<AppendResult<TypeConfig>, Implausible> {
+    Ok(match appended {
+        wire::Appended::Success => Ok(last),
+        wire::Appended::Conflict(follower_last) => {
+            let log_id = prev.ok_or(Implausible::Answer)?;
+            // The follower truncates its log at the conflict before it responds.
+            let is_usable = follower_last.is_none_or(|last| last.index < log_id.index);
+            let hint = is_usable.then(|| ConflictHint::new(Vec::from_iter(follower_last.map(from_log_id))));
+            Err(AppendError::Conflict { log_id, hint })
+        }
+        wire::Appended::HigherVote(higher) => Err(AppendError::HigherVote(from_vote(higher))),
+    })
 }
 
 pub(super) fn vote_request(

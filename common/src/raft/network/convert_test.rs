@@ -98,20 +98,20 @@ fn a_membership_that_openraft_would_not_take_is_refused() {
 }
 
 #[test]
-fn an_answer_that_can_not_be_is_no_answer() {
+fn a_conflict_is_checked_against_its_request() {
     let (prev, last) = (Some(id(3, 4)), Some(id(3, 9)));
-    assert!(
-        matches!(stream_result(wire::Appended::Success, prev, last), Ok(Ok(matching)) if matching == last)
-    );
-    assert!(matches!(
-        stream_result(wire::Appended::Conflict, prev, last),
-        Ok(Err(_))
-    ));
-    assert!(stream_result(wire::Appended::Conflict, None, last).is_err());
-    let upto = |index| wire::Appended::UpTo(Some(wire::LogId { term: 3, index }));
-    assert!(stream_result(upto(6), prev, last).is_ok());
-    assert!(stream_result(upto(3), prev, last).is_err());
-    assert!(stream_result(upto(10), prev, last).is_err());
+    assert_eq!(append_result(wire::Appended::Success, prev, last), Ok(Ok(last)));
+    let conflict = |index| wire::Appended::Conflict(Some(wire::LogId { term: 2, index }));
+    let with_hint = |hint: Option<Vec<LogId>>| {
+        let (log_id, hint) = (id(3, 4), hint.map(ConflictHint::new));
+        Ok(Err(AppendError::Conflict { log_id, hint }))
+    };
+    assert_eq!(append_result(conflict(3), prev, last), with_hint(Some(vec![id(2, 3)])));
+    assert_eq!(append_result(wire::Appended::Conflict(None), prev, last), with_hint(Some(vec![])));
+    for impossible in [4, u64::MAX] {
+        assert_eq!(append_result(conflict(impossible), prev, last), with_hint(None));
+    }
+    assert_eq!(append_result(conflict(3), None, last), Err(Implausible::Answer));
 }
 
 #[test]

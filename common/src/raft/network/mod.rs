@@ -31,9 +31,9 @@ mod timings;
 #[cfg(test)]
 mod tests;
 
-pub use self::inbound::{Delivery, Groups, Inbound, Leader, is_raft};
+pub use self::inbound::{Groups, Inbound, Leader, is_raft};
 pub use self::outbound::{
-    COMMIT_TOLD_WITHIN, GroupNetwork, Horizon, Hush, Outbound, Patience, PeerReplica, Resolve, Spares,
+    CanDelayCommit, GroupNetwork, Horizon, Hush, Outbound, PausedFollowers, PeerReplica, Resolve,
 };
 pub use self::staging::{SnapshotLimits, Staging};
 pub use self::timings::RaftTimings;

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use openraft::{Config, ConfigError, SnapshotPolicy};
-use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::limits::{LogEntries, log_entries};
 
@@ -20,9 +19,6 @@ pub struct RaftTimings {
     /// (the heartbeat interval), because an answer waits for the follower's disk, and sending everything again to a
     /// disk that is slow makes it slower. A peer that is gone is noticed by its connection.
     pub append_timeout: Duration,
-    /// How long entries may gather for followers that a majority does without ([`Spares`](super::Spares)); zero for not at all. The last copy
-    /// of a write is so much younger, at most, than the others.
-    pub spare_gather: Duration,
     /// Longest time that heartbeats wait for those of other groups, to leave in one message.
     pub heartbeat_gather: Duration,
     /// How long one chunk of a snapshot may stay unacknowledged before the sender starts the connection over.
@@ -39,7 +35,6 @@ impl Default for RaftTimings {
             election_min: ms(700),
             election_max: ms(1200),
             append_timeout: ms(2_000),
-            spare_gather: ms(50),
             heartbeat_gather: ms(10),
             chunk_timeout: ms(10_000),
             install_timeout: ms(300_000),
@@ -93,22 +88,11 @@ impl RaftTimings {
             // What the network gets as the time limit of a whole snapshot; the default of 200 ms fits no file.
             install_snapshot_timeout: millis(self.install_timeout),
             // Retries to an unreachable peer. The transport paces its own dialing, so short pauses cost nothing there.
-            backoff: "50ms 100ms 200ms ...1s".to_owned(),
-            // Made ready for every group, and used by none without openraft's statistics: 147 kB by default.
-            log_stage_capacity: Some(1),
-            // Else a state machine's task would only take turns with its core.
-            apply_at_once: Some(has_one_thread()),
-            // Where thousands of groups take turns, each wake-up finds its group in no cache.
-            quiet_disk: Some(true),
+            backoff: Some("50ms 100ms 200ms ...1s".to_owned()),
             ..Config::default()
         }
         .validate()
     }
-}
-
-/// Whether all groups run on the thread that this is called on.
-fn has_one_thread() -> bool {
-    Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::CurrentThread)
 }
 
 fn millis(duration: Duration) -> u64 {
@@ -129,18 +113,6 @@ mod tests {
         );
         assert_eq!(config.enable_pre_vote, Some(true));
         assert_eq!(config.enable_leader_restore, Some(false));
-    }
-
-    #[tokio::test]
-    async fn a_core_applies_entries_itself_where_there_is_one_thread() {
-        let applies_at_once = || RaftTimings::default().config().expect("valid").apply_at_once;
-        assert_eq!(applies_at_once(), Some(true));
-        let elsewhere = std::thread::scope(|scope| scope.spawn(applies_at_once).join());
-        assert_eq!(
-            elsewhere.expect("no panic"),
-            Some(false),
-            "no runtime, or another"
-        );
     }
 
     #[test]

@@ -1,62 +1,35 @@
-//! Appends: handed to the group's core on the task that reads, in the order of their frames, and answered by the core when
-//! their entries are durable. Nobody waits for one.
-//!
-//! An answer names its request, so answers need no order; the sender puts them back into it.
+//! Passes appends to a group's Raft core in the order in which they arrived.
+
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 
 use futures::FutureExt;
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::AppendEntriesRequest;
 use openraft::storage::RaftStateMachine;
+use tokio::task::unconstrained;
 
 use super::respond;
-use crate::clock::Instant;
 use crate::net::Reply;
-use crate::prefetch;
 use crate::proto::raft::{Appended, Refusal};
 use crate::raft::network::convert;
-use crate::raft::runtime::oneshot;
 use crate::raft::types::{Raft, SnapshotData, TypeConfig};
 
-/// An append on its way from a connection to a group's core.
-pub struct Delivery {
-    /// What the core will be told.
-    pub append: AppendEntriesRequest<TypeConfig>,
-    /// When it was read from its connection.
-    pub arrived: Instant,
-    pub(super) reply: Reply,
-}
-
-impl Delivery {
-    /// Has it done and answered.
-    ///
-    /// The core's queue has room in all but the worst moments. An append that would have to wait for it is let go of, and
-    /// answered so: a later one could overtake it.
-    pub fn submit<SM>(self, raft: &Raft<SM>)
-    where
-        SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
-    {
-        let answer = Answer(Some(self.reply));
-        let answer = oneshot::Sender::calling(move |result| answer.send(result));
-        prefetch::uses(raft);
-        // An error says that the core has stopped; the answer was dropped with the request.
-        let _ = raft.append_entries_to(self.append, answer).now_or_never();
-    }
-}
-
-/// Answers an append. Dropped without a result, it says that the replica has stopped.
-struct Answer(Option<Reply>);
-
-impl Answer {
-    fn send(mut self, result: StreamAppendResult<TypeConfig>) {
-        if let Some(reply) = self.0.take() {
-            respond::<Appended>(reply, &Ok(convert::appended(result.into())));
-        }
-    }
-}
-
-impl Drop for Answer {
-    fn drop(&mut self) {
-        if let Some(reply) = self.0.take() {
-            respond::<Appended>(reply, &Err(Refusal::Stopped));
-        }
+/// Queues `append` for the core before returning, and responds once its entries are durable.
+///
+/// Responses may leave in any order, because each one names its request.
+pub(super) fn submit<SM>(raft: Arc<Raft<SM>>, append: AppendEntriesRequest<TypeConfig>, reply: Reply)
+where
+    SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
+{
+    let mut task = Box::pin(async move {
+        let result = raft.append_entries(append).await;
+        respond::<Appended>(reply, &result.map(convert::appended).map_err(|_| Refusal::Stopped));
+    });
+    // Spawned tasks may start in any order, and a reordered append causes a conflict and a resend.
+    // The first poll queues the request, so it happens here. `unconstrained` keeps tokio's
+    // cooperative scheduling from postponing it.
+    let first_poll = unconstrained(&mut task).poll_unpin(&mut Context::from_waker(Waker::noop()));
+    if first_poll == Poll::Pending {
+        tokio::spawn(task);
     }
 }

@@ -19,7 +19,6 @@ use openraft::storage::RaftStateMachine;
 use serde::Serialize;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-pub use self::appends::Delivery;
 use self::snapshots::Snapshots;
 use self::votes::Early;
 use super::metrics::Received;
@@ -53,21 +52,6 @@ where
     /// The group's replica here, if it is exactly this one and it runs. Asked before a message is handed on;
     /// `leader` is who sends it, if it is of entries or a heartbeat.
     fn raft(&self, range: RangeId, replica: ReplicaId, leader: Option<Leader>) -> Option<Arc<Raft<SM>>>;
-
-    /// Hands an append to the replica that [`raft`](Self::raft) would find, or gives it back if there is none.
-    fn deliver(
-        &self,
-        range: RangeId,
-        replica: ReplicaId,
-        leader: Leader,
-        delivery: Delivery,
-    ) -> Option<Delivery> {
-        let Some(raft) = self.raft(range, replica, Some(leader)) else {
-            return Some(delivery);
-        };
-        delivery.submit(&raft);
-        None
-    }
 
     /// Whether the replica takes part in elections. False for a time after a restart: it may have acknowledged a
     /// leader's lease before, which it does not remember, and a vote within that lease would let that leader serve stale
@@ -157,7 +141,6 @@ where
     /// Serves a request whose method [`is_raft`]; refuses any other. Never blocks. Must be called in a tokio runtime, and
     /// for the requests of one connection in their order: [`net::Service::call`](crate::net::Service::call) is.
     pub fn handle(&self, request: Request, reply: Reply) {
-        // All but appends are out of line. They make tasks, which pass over the stack on their way: that took 27 kB below every append.
         match request.method {
             method::RAFT_APPEND => self.append(request, reply),
             method::RAFT_VOTE => self.vote(&request, reply),
@@ -178,25 +161,17 @@ where
             Ok(append) => append,
             Err(error) => return self.malformed(reply, &error),
         };
-        let Route { range, from, to } = append.route;
-        let leader = Leader {
-            replica: from,
-            term: append.term,
-        };
-        let delivery = match convert::from_append(append) {
-            Ok(append) => Delivery {
-                append,
-                arrived: request.arrived,
-                reply,
-            },
+        let (route, term) = (append.route, append.term);
+        let append = match convert::from_append(append) {
+            Ok(append) => append,
             Err(error) => return self.malformed(reply, &error),
         };
-        if let Some(returned) = self.groups.deliver(range, to, leader, delivery) {
-            self.refuse(returned.reply, Refusal::UnknownReplica);
+        match self.led(route, term) {
+            Ok(raft) => appends::submit(raft, append, reply),
+            Err(refusal) => self.refuse(reply, refusal),
         }
     }
 
-    #[inline(never)]
     fn vote(&self, request: &Request, reply: Reply) {
         let message: VoteRequest = match proto::decode(&request.body) {
             Ok(message) => message,
@@ -221,7 +196,6 @@ where
         }
     }
 
-    #[inline(never)]
     fn transfer(&self, request: &Request, reply: Reply) {
         let message: Transfer = match proto::decode(&request.body) {
             Ok(message) => message,
@@ -242,7 +216,6 @@ where
         });
     }
 
-    #[inline(never)]
     fn heartbeats(&self, request: &Request, reply: Reply) {
         let message = match heartbeats::read(&request.body) {
             Ok(message) => message,
@@ -264,7 +237,6 @@ where
         });
     }
 
-    #[inline(never)]
     fn snapshot(&self, request: &Request, reply: Reply) {
         let message = match proto::decode(&request.body) {
             Ok(message) => message,

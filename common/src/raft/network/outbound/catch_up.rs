@@ -1,12 +1,10 @@
-//! Followers that lack much take turns.
+//! Flow control for followers that are far behind.
 //!
-//! A stream bounds what it has under way; but a store that was away, or whose disk is slow, lacks something of hundreds of groups. If all their
-//! streams read and sent what they may, the leader would do nothing else, and most of it in vain: it would be too late, and be sent again. So
-//!
-//! * after a failure a stream sends a single entry, and more only when that was taken, as etcd's raft does (`StateProbe`);
-//! * streams whose followers lack much share a [`Window`] for each store, and read nothing before they have a place in it.
-//!
-//! Followers that keep up are not touched by either ([ADR 19](../../../../../docs/adr/0019-followers-that-lack-much-take-turns.md)).
+//! Each stream bounds its own bytes in flight, but a store that was down, or has a slow disk, lags
+//! in hundreds of groups. If all of those streams read and sent as much as they may, the leader
+//! would do nothing else, and most appends would time out and be sent again. So streams to lagging
+//! followers share one [`Window`] per store, and read no entries until they hold a permit from it.
+//! Followers that keep up bypass the window. See `docs/adr/0019-followers-that-lack-much-take-turns.md`.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,177 +13,156 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use openraft::network::RPCOption;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::task::TaskTracker;
 
 use crate::clock;
 use crate::raft::types::LogId;
 
-/// What may be under way to one store's followers that lack much, in bytes. With four times as much they caught up no sooner, and clients had a
-/// quarter of the writes in the worst second.
-pub(super) const WINDOW: usize = 8 << 20;
+/// Bytes in flight to all lagging followers on one store. A window four times as large did not
+/// speed up catch-up, and cut client throughput to a quarter in the worst second.
+pub(super) const WINDOW_BYTES: usize = 8 << 20;
 
-/// An entry counts for so many bytes at least: it is their number that keeps both ends busy.
-const ENTRY: usize = 16 << 10;
+/// Minimum weight of an entry in bytes, because the cost per entry dominates for small entries.
+const MIN_ENTRY_WEIGHT: usize = 16 << 10;
 
-/// The most that one append counts for, and so what is taken before it is known what will be read.
-pub(super) const PLACE: usize = WINDOW / 2;
+/// Maximum weight of an append in bytes. A stream reserves this much before it reads entries.
+pub(super) const MAX_APPEND_WEIGHT: usize = WINDOW_BYTES / 2;
 
-/// A follower that lacks less does not wait behind those that lack more.
-const LITTLE: usize = 16 * ENTRY;
+/// A follower that lags by less than this many weighted bytes bypasses the window.
+const SMALL_LAG: usize = 16 * MIN_ENTRY_WEIGHT;
 
-/// A stream that waits for a place is woken so often: the log may not be kept for its follower any longer.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How often a stream that waits for a permit, or holds an unused one, is polled. Nothing else
+/// wakes it when the purge horizon passes its follower or when another stream's read ends.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What may be under way to one store, in bytes. Who came first is served first.
+/// The bytes that may be in flight to one store's lagging followers, granted in FIFO order.
 pub(super) type Window = Arc<Semaphore>;
 
-/// An append's share of a [`Window`], until it is answered.
-pub(super) type Place = OwnedSemaphorePermit;
+/// An append's share of a [`Window`], held until the response arrives.
+pub(super) type Permit = OwnedSemaphorePermit;
 
-/// How a follower stands, as far as the streams to it have seen. It outlasts each of them.
+/// What the leader knows about a follower's lag. It carries over from one stream to the next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Footing {
-    /// It lacks little, or nothing is known.
+pub(super) enum Lag {
+    /// The follower keeps up, or nothing is known yet.
     #[default]
-    Even,
-    /// The last append failed.
-    Doubtful,
-    /// It lacks much of what follows this entry.
-    Behind(Option<LogId>),
+    Small,
+    /// The last append failed, so the lag may be of any size.
+    Unknown,
+    /// The follower lacks many entries after this one.
+    Large(Option<LogId>),
 }
 
-/// An append, as its follower's footing depends on it.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Portion {
-    pub entries: usize,
-    /// Its length on the wire.
-    pub bytes: usize,
-    /// Where the follower's log ends with it.
-    pub last: Option<LogId>,
-    /// Committed entries that it lacks even then.
-    pub lacking: u64,
-}
-
-impl Portion {
-    fn weight(&self) -> usize {
-        self.bytes.max(self.entries * ENTRY)
-    }
-
-    /// By the guess that the entries to come are like these.
-    fn leaves(&self) -> Footing {
-        let each = self.weight() / self.entries.max(1);
-        if self.lacking.saturating_mul(each as u64) < LITTLE as u64 {
-            Footing::Even
-        } else {
-            Footing::Behind(self.last)
+impl Lag {
+    /// Records that the follower rejected an append of `bytes` because its log lacks `prev`. A new
+    /// leader often sees such a conflict from a follower that lacks only a few entries.
+    pub(super) fn record_conflict(&mut self, prev: Option<LogId>, bytes: usize) {
+        if *self != Self::Small || bytes >= SMALL_LAG {
+            *self = Self::Large(prev);
         }
     }
 }
 
-/// A stream's way to a place.
-enum Turn {
-    Awaited(BoxFuture<'static, Option<Place>>, Pin<Box<clock::Sleep>>),
-    Come(Option<Place>),
+/// The size and position of an append that was sent.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SentAppend {
+    pub entries: usize,
+    /// Encoded length.
+    pub bytes: usize,
+    /// The end of the follower's log once it has accepted the append.
+    pub last: Option<LogId>,
+    /// Number of committed entries after `last`.
+    pub remaining: u64,
 }
 
-/// Says when one stream may take its next append from its input.
+impl SentAppend {
+    fn weight(&self) -> usize {
+        self.bytes.max(self.entries * MIN_ENTRY_WEIGHT)
+    }
+
+    /// Estimates the lag after this append, assuming that the remaining entries are of similar size.
+    fn lag_after(&self) -> Lag {
+        let per_entry = self.weight() / self.entries.max(1);
+        if self.remaining.saturating_mul(per_entry as u64) < SMALL_LAG as u64 {
+            Lag::Small
+        } else {
+            Lag::Large(self.last)
+        }
+    }
+}
+
+enum Reservation {
+    Waiting(BoxFuture<'static, Option<Permit>>),
+    Granted(Option<Permit>),
+}
+
+/// Decides when one stream may take the next append from openraft.
 pub(super) struct CatchUp {
-    /// What openraft gave with that input.
-    input: RPCOption,
-    /// While a probe is under way: how the follower stands if it takes that.
-    probed: Option<Footing>,
-    turn: Option<Turn>,
+    window: Window,
+    /// Reads of this group's log that are waiting for the disk.
+    disk_reads: TaskTracker,
+    reservation: Option<(Reservation, Pin<Box<clock::Sleep>>)>,
 }
 
 impl CatchUp {
-    pub(super) fn new(footing: Footing, input: RPCOption) -> Self {
-        input.probe(footing == Footing::Doubtful);
+    pub(super) fn new(window: Window, disk_reads: TaskTracker) -> Self {
         Self {
-            input,
-            probed: None,
-            turn: None,
+            window,
+            disk_reads,
+            reservation: None,
         }
     }
 
-    /// Whether the input may be asked now. If not, the stream is woken by an answer, or for its turn.
-    pub(super) fn may_take(
-        &mut self,
-        footing: Footing,
-        window: impl FnOnce() -> Window,
-        context: &mut Context<'_>,
-    ) -> bool {
-        match footing {
-            Footing::Even => true,
-            Footing::Doubtful => self.probed.is_none(),
-            Footing::Behind(_) => self.has_turn(window, context),
+    /// Returns true if the stream may poll its input. Otherwise the task is woken when it may.
+    pub(super) fn poll_admit(&mut self, lag: Lag, context: &mut Context<'_>) -> bool {
+        if lag == Lag::Small {
+            return true;
         }
-    }
-
-    fn has_turn(&mut self, window: impl FnOnce() -> Window, context: &mut Context<'_>) -> bool {
-        let turn = self.turn.get_or_insert_with(|| {
-            let place = window().acquire_many_owned(PLACE as u32).map(Result::ok);
-            Turn::Awaited(place.boxed(), Box::pin(clock::sleep(LOOK_EVERY)))
+        let (reservation, recheck) = self.reservation.get_or_insert_with(|| {
+            let permit = self.window.clone().acquire_many_owned(MAX_APPEND_WEIGHT as u32);
+            let waiting = Reservation::Waiting(permit.map(Result::ok).boxed());
+            (waiting, Box::pin(clock::sleep(RECHECK_INTERVAL)))
         });
-        if let Turn::Awaited(place, alarm) = turn {
-            let Poll::Ready(place) = place.poll_unpin(context) else {
-                while alarm.poll_unpin(context).is_ready() {
-                    alarm.as_mut().reset(clock::now() + LOOK_EVERY);
-                }
+        while recheck.poll_unpin(context).is_ready() {
+            recheck.as_mut().reset(clock::now() + RECHECK_INTERVAL);
+        }
+        if let Reservation::Waiting(permit) = reservation {
+            let Poll::Ready(permit) = permit.poll_unpin(context) else {
                 return false;
             };
-            *turn = Turn::Come(place);
+            *reservation = Reservation::Granted(permit);
         }
         true
     }
 
-    /// Whether it waits for a place.
-    pub(super) fn waits(&self) -> bool {
-        matches!(self.turn, Some(Turn::Awaited(..)))
+    /// Returns true if the stream is waiting for a permit.
+    pub(super) fn is_waiting(&self) -> bool {
+        matches!(self.reservation, Some((Reservation::Waiting(_), _)))
     }
 
-    /// The input has no entries now. Unless they are being read, the follower got them some other way, and its place is another's.
-    pub(super) fn found_none(&mut self, footing: &mut Footing) {
-        if self.turn.is_some() && !self.input.is_reading() {
-            (self.turn, *footing) = (None, Footing::Even);
+    /// Records that the input has nothing ready. Unless entries are being read from disk, the
+    /// follower has caught up in another way, such as by a snapshot, and the permit is released.
+    pub(super) fn input_pending(&mut self, lag: &mut Lag) {
+        if self.reservation.is_some() && self.disk_reads.is_empty() {
+            (self.reservation, *lag) = (None, Lag::Small);
         }
     }
 
-    /// The input has ended.
-    pub(super) fn ended(&mut self) {
-        self.turn = None;
+    /// Releases the permit because the input has ended.
+    pub(super) fn input_ended(&mut self) {
+        self.reservation = None;
     }
 
-    /// Notes an append that was sent. Returns what it holds of the window.
-    pub(super) fn sent(&mut self, footing: &mut Footing, portion: Portion) -> Option<Place> {
-        if portion.entries == 0 {
+    /// Records an append that was sent, and returns its share of the window.
+    pub(super) fn sent(&mut self, lag: &mut Lag, append: SentAppend) -> Option<Permit> {
+        if append.entries == 0 {
             return None;
         }
-        if *footing == Footing::Doubtful {
-            self.input.probe(false);
-            self.probed = Some(portion.leaves());
-            return None;
-        }
-        *footing = portion.leaves();
-        match self.turn.take()? {
-            Turn::Come(place) => place?.split(portion.weight().min(PLACE)),
-            Turn::Awaited(..) => None,
-        }
-    }
-
-    /// The follower has taken an append.
-    pub(super) fn taken(&mut self, footing: &mut Footing) {
-        if let Some(probed) = self.probed.take() {
-            *footing = probed;
-        }
-    }
-}
-
-impl Footing {
-    /// The follower's log does not have `prev`, behind which an append of `bytes` was to go. A new leader often meets that, and mostly little is lacking.
-    pub(super) fn contradicted(&mut self, prev: Option<LogId>, bytes: usize) {
-        if *self != Self::Even || bytes >= LITTLE {
-            *self = Self::Behind(prev);
+        *lag = append.lag_after();
+        match self.reservation.take()?.0 {
+            Reservation::Granted(permit) => permit?.split(append.weight().min(MAX_APPEND_WEIGHT)),
+            Reservation::Waiting(_) => None,
         }
     }
 }

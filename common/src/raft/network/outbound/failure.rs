@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use openraft::error::{NetworkError, RPCError, Timeout, Unreachable};
+use openraft::errors::{NetworkError, RPCError, Timeout, Unreachable};
 use openraft::network::RPCTypes;
 
 use crate::ids::StoreId;

@@ -3,33 +3,30 @@
 //! One [`Outbound`] serves the process. A group has a [`GroupNetwork`], which makes a [`PeerReplica`] for every use that
 //! openraft has for a peer: replication, heartbeats, votes, a snapshot.
 
-mod answer;
 mod by_store;
 mod catch_up;
-mod direct;
+mod commit_delay;
 mod failure;
 mod heartbeats;
 mod horizon;
 mod hush;
-mod news;
-mod pace;
+mod paused;
 mod peer;
 mod pipeline;
 mod snapshot;
-mod spares;
 
 use std::sync::Arc;
 
-use openraft::network::{DirectAppend, RaftNetworkFactory};
+use openraft::network::RaftNetworkFactory;
 use tokio::sync::Semaphore;
+use tokio_util::task::TaskTracker;
 
 use self::by_store::ByStore;
-use self::direct::DirectLine;
 pub use self::horizon::Horizon;
 pub use self::hush::Hush;
-pub use self::news::{COMMIT_TOLD_WITHIN, Patience};
+pub use self::commit_delay::CanDelayCommit;
+pub use self::paused::PausedFollowers;
 pub use self::peer::PeerReplica;
-pub use self::spares::Spares;
 use super::metrics::Sent;
 use super::{RaftTimings, Staging};
 use crate::ids::{RangeId, ReplicaId, StoreId};
@@ -78,56 +75,57 @@ impl Outbound {
         }))
     }
 
-    /// The network of one group's replica here. `may_wait` says which commands' commits followers may hear of late.
-    pub fn group(&self, range: RangeId, replica: ReplicaId, may_wait: Patience) -> GroupNetwork {
+    /// Creates the network for one local replica.
+    ///
+    /// `can_delay_commit` selects the commands whose commit followers may learn late. `disk_reads`
+    /// comes from the replica's log: see [`GroupLog::disk_reads`](crate::raft::log::GroupLog::disk_reads).
+    pub fn group(
+        &self,
+        range: RangeId,
+        replica: ReplicaId,
+        can_delay_commit: CanDelayCommit,
+        disk_reads: TaskTracker,
+    ) -> GroupNetwork {
         GroupNetwork {
             shared: self.0.clone(),
             range,
             replica,
-            may_wait,
+            can_delay_commit,
+            disk_reads,
             hush: Hush::default(),
-            spares: Spares::default(),
+            paused: PausedFollowers::default(),
             horizon: Horizon::default(),
         }
     }
 }
 
-/// The network of one replica: what openraft takes.
+/// The network of one replica, which openraft uses to create a client for each peer.
+#[derive(Clone)]
 pub struct GroupNetwork {
     shared: Arc<Shared>,
     range: RangeId,
     replica: ReplicaId,
-    may_wait: Patience,
+    can_delay_commit: CanDelayCommit,
+    disk_reads: TaskTracker,
     hush: Hush,
-    spares: Spares,
+    paused: PausedFollowers,
     horizon: Horizon,
 }
 
 impl GroupNetwork {
-    /// The hold on this replica's heartbeats.
+    /// Returns the switch that suppresses this replica's heartbeats.
     pub fn hush(&self) -> Hush {
         self.hush.clone()
     }
 
-    /// The followers that it need not send entries to at once: none until it is told.
-    pub fn spares(&self) -> Spares {
-        self.spares.clone()
+    /// Returns the set of followers to which replication is paused, initially empty.
+    pub fn paused(&self) -> PausedFollowers {
+        self.paused.clone()
     }
 
-    /// Up to where this replica's log is kept for no follower: nowhere until it is told.
+    /// Returns the purge watermark of this replica's log, initially zero.
     pub fn horizon(&self) -> Horizon {
         self.horizon.clone()
-    }
-
-    fn peer(&self, target: ReplicaId, node: &Node) -> PeerReplica {
-        PeerReplica::new(
-            self.shared.clone(),
-            self.route(target),
-            node.store,
-            self.may_wait,
-            self.spares.clone(),
-            self.horizon.clone(),
-        )
     }
 
     fn route(&self, to: ReplicaId) -> Route {
@@ -143,21 +141,10 @@ impl RaftNetworkFactory<TypeConfig> for GroupNetwork {
     type Network = PeerReplica;
 
     async fn new_client(&mut self, target: ReplicaId, node: &Node) -> PeerReplica {
-        self.peer(target, node)
-    }
-
-    fn direct_append(&mut self, to: ReplicaId, node: &Node) -> Option<Arc<dyn DirectAppend<TypeConfig>>> {
-        let peer = self.peer(to, node);
-        let line = DirectLine::new(peer, to, self.may_wait, self.spares.clone());
-        Some(Arc::new(line))
+        PeerReplica::new(self.clone(), target, node.store)
     }
 
     async fn new_heartbeat_client(&mut self, target: ReplicaId, node: &Node) -> PeerReplica {
-        PeerReplica::for_heartbeats(
-            self.shared.clone(),
-            self.route(target),
-            node.store,
-            self.hush.clone(),
-        )
+        PeerReplica::new(self.clone(), target, node.store).for_heartbeats()
     }
 }

@@ -1,172 +1,124 @@
-//! One replica's line to another.
+//! The openraft network client from one replica to another.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use ::metrics::Counter;
-use bytes::Bytes;
 use futures::{FutureExt, Stream};
 use openraft::base::{BoxFuture, BoxStream, OptionalSend};
-use openraft::error::{RPCError, ReplicationClosed, StreamingError};
-use openraft::network::{Acknowledge, Backoff, RPCOption, RPCTypes, RaftNetworkV2};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError};
+use openraft::network::{RPCOption, RPCTypes, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Semaphore, oneshot};
 
-use super::answer::{Answer, Awaited};
-use super::catch_up::{CatchUp, Footing, WINDOW, Window};
+use super::catch_up::{CatchUp, Lag, WINDOW_BYTES};
+use super::commit_delay::CommitDelay;
 use super::failure::Failure;
 use super::heartbeats::BeatLine;
-use super::horizon::Horizon;
-use super::hush::Hush;
-use super::news::{News, Patience};
-use super::pace::Pace;
-use super::pipeline::{LATE, Line, Outcome, Pipeline};
+use super::pipeline::{Pipeline, Transport};
 use super::snapshot::SendError;
-use super::spares::Spares;
-use super::{Shared, snapshot};
-use crate::clock::{self, Instant};
-use crate::ids::StoreId;
-use crate::net::{Call, Caller, Lane, Peer};
-use crate::proto::raft::{Appended, Refusal, Route, TransferAnswer, VoteAnswer};
+use super::{GroupNetwork, snapshot};
+use crate::clock;
+use crate::ids::{ReplicaId, StoreId};
+use crate::net::{Call, Lane, Peer};
+use crate::proto::raft::{Appended, Heartbeats, Refusal, Route, TransferAnswer, VoteAnswer};
 use crate::proto::{self, method};
 use crate::raft::network::convert;
 use crate::raft::types::{Snapshot, SnapshotData, TypeConfig, Vote};
 
 /// Sends the messages of one replica to another.
 pub struct PeerReplica {
-    shared: Arc<Shared>,
+    group: GroupNetwork,
     route: Route,
     store: StoreId,
-    /// The connection, at the address it was last looked up under.
+    /// The connection to the address that the store last resolved to.
     peer: Option<Peer>,
-    /// Where appends without entries go instead: set for openraft's heartbeats.
+    /// Set on a heartbeat client, whose requests are batched with those of other groups.
     beats: Option<BeatLine>,
-    /// Holds those back.
-    hush: Hush,
-    /// Which commits need not be told at once.
-    may_wait: Patience,
-    /// Who gets entries by and by, or not at all.
-    spares: Spares,
-    /// Which entries are sent to nobody any more.
-    horizon: Horizon,
-    footing: Footing,
+    lag: Lag,
 }
 
-/// An append under way.
+/// The pending response to an append.
 pub(super) enum AppendCall {
-    /// Sent by itself.
+    /// A request of its own.
     Sent(Call),
-    /// The same, with the group's core told of a success.
-    Told(Awaited),
-    /// Waiting with other groups' heartbeats, or sent with them.
-    Gathered(oneshot::Receiver<Result<Appended, Failure>>),
-    /// Not sent; taken by the first poll.
+    /// Part of a batch of heartbeats.
+    Batched(oneshot::Receiver<Result<Appended, Failure>>),
+    /// Never sent. The first poll takes the failure.
     Failed(Option<Failure>),
 }
 
 impl PeerReplica {
-    pub(super) fn new(
-        shared: Arc<Shared>,
-        route: Route,
-        store: StoreId,
-        may_wait: Patience,
-        spares: Spares,
-        horizon: Horizon,
-    ) -> Self {
+    pub(super) fn new(group: GroupNetwork, to: ReplicaId, store: StoreId) -> Self {
         Self {
-            shared,
-            route,
+            route: group.route(to),
+            group,
             store,
             peer: None,
             beats: None,
-            hush: Hush::default(),
-            may_wait,
-            spares,
-            horizon,
-            footing: Footing::default(),
+            lag: Lag::default(),
         }
     }
 
-    pub(super) fn for_heartbeats(shared: Arc<Shared>, route: Route, store: StoreId, hush: Hush) -> Self {
-        let beats = Some(BeatLine::to(&shared, store));
-        Self {
-            beats,
-            hush,
-            ..Self::new(
-                shared,
-                route,
-                store,
-                |_| false,
-                Spares::default(),
-                Horizon::default(),
-            )
-        }
+    pub(super) fn for_heartbeats(self) -> Self {
+        let beats = Some(BeatLine::to(&self.group.shared, self.store));
+        Self { beats, ..self }
     }
 
-    fn try_append(
-        &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
-        acknowledge: Option<Acknowledge>,
-    ) -> Result<(AppendCall, usize), Failure> {
+    fn is_paused(&self) -> bool {
+        self.group.paused.contains(self.route.to)
+    }
+
+    fn try_append(&mut self, rpc: AppendEntriesRequest<TypeConfig>) -> Result<(AppendCall, usize), Failure> {
         if let Some(beats) = &self.beats
             && let Some(beat) = convert::beat(self.route, &rpc)
         {
-            if self.hush.is_set() {
+            if self.group.hush.is_set() {
                 return Err(Failure::Hushed);
             }
-            return Ok((AppendCall::Gathered(beats.push(beat?)?), 0));
+            return Ok((AppendCall::Batched(beats.push(beat?)?), 0));
         }
-        if self.spares.leaves_alone(self.route.to) {
+        if self.is_paused() {
             return Err(Failure::LeftAlone);
         }
-        if let Some((acknowledge, last)) = acknowledge.zip(rpc.entries.last()) {
-            let answer = Answer::new(last.log_id.index, acknowledge);
-            let len = self.append_for(rpc, clock::now(), answer.clone())?;
-            return Ok((AppendCall::Told(Awaited(answer)), len));
-        }
         let body = convert::append(self.route, rpc)?.encode();
-        let deadline = clock::now() + self.shared.timings.append_timeout;
+        let deadline = clock::now() + self.group.shared.timings.append_timeout;
         let len = body.len();
-        self.shared.sent.append.increment(1);
-        Ok((
-            AppendCall::Sent(self.peer()?.call(method::RAFT_APPEND, body, deadline)),
-            len,
-        ))
+        self.group.shared.sent.append.increment(1);
+        let call = self.peer()?.call(method::RAFT_APPEND, body, deadline);
+        Ok((AppendCall::Sent(call), len))
     }
 
-    /// Sends an append at `sent`, which is now, and has `caller` told what comes of it. Returns its length on the wire.
-    pub(super) fn append_for(
-        &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
-        sent: Instant,
-        caller: Arc<dyn Caller>,
-    ) -> Result<usize, Failure> {
-        let body = convert::append(self.route, rpc)?.encode();
-        let deadline = sent + self.shared.timings.append_timeout;
-        let len = body.len();
-        self.shared.sent.append.increment(1);
-        self.peer()?
-            .call_for(method::RAFT_APPEND, body, deadline, sent + LATE, caller);
-        Ok(len)
+    /// Checks that the follower's store responds. Without this check, every retry to a store that
+    /// is down would read a full append from the log, for every group.
+    ///
+    /// The request is an empty batch of heartbeats. It reaches no Raft group, so it cannot renew
+    /// the lease of a leader that should stay silent.
+    async fn probe(&mut self) -> Result<(), Failure> {
+        if self.is_paused() {
+            return Err(Failure::LeftAlone);
+        }
+        let body = proto::encode(&Heartbeats { beats: Vec::new() });
+        let deadline = clock::now() + self.group.shared.timings.append_timeout;
+        self.peer()?.call(method::RAFT_HEARTBEATS, body, deadline).await?;
+        Ok(())
     }
 
     /// The peer on the fast lane, at its present address.
     fn peer(&mut self) -> Result<&Peer, Failure> {
-        let address = self
-            .shared
+        let address = self.group.shared
             .resolve
             .address(self.store)
             .ok_or(Failure::NoAddress(self.store))?;
         let peer = match self.peer.take() {
             Some(peer) if peer.addr() == &*address => peer,
-            _ => self.shared.client.peer(&address, Lane::Fast),
+            _ => self.group.shared.client.peer(&address, Lane::Fast),
         };
         Ok(self.peer.insert(peer))
     }
@@ -186,7 +138,7 @@ impl PeerReplica {
             proto::decode::<Result<A, Refusal>>(&answer)?.map_err(Failure::from)
         };
         asked.await.map_err(|failure: Failure| {
-            failure.count(&self.shared.sent);
+            failure.count(&self.group.shared.sent);
             failure.into_rpc(action, self.route, ttl)
         })
     }
@@ -198,9 +150,9 @@ impl PeerReplica {
         option: &RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let sent = if pre {
-            &self.shared.sent.pre_vote
+            &self.group.shared.sent.pre_vote
         } else {
-            &self.shared.sent.vote
+            &self.group.shared.sent.vote
         }
         .clone();
         let request = convert::vote_request(self.route, rpc, pre);
@@ -210,38 +162,26 @@ impl PeerReplica {
     }
 }
 
-impl Line for PeerReplica {
+impl Transport for PeerReplica {
     type Call = AppendCall;
 
-    fn append(
-        &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
-        acknowledge: Option<Acknowledge>,
-    ) -> (AppendCall, usize) {
-        self.try_append(rpc, acknowledge)
+    fn append(&mut self, rpc: AppendEntriesRequest<TypeConfig>) -> (AppendCall, usize) {
+        self.try_append(rpc)
             .unwrap_or_else(|failure| (AppendCall::Failed(Some(failure)), 0))
     }
 
-    fn hear(call: &mut AppendCall) {
-        if let AppendCall::Told(answer) = call {
-            answer.hear();
-        }
-    }
-
     fn failed(&self, failure: Failure) -> RPCError<TypeConfig> {
-        failure.count(&self.shared.sent);
-        let timeout = self.shared.timings.append_timeout;
+        failure.count(&self.group.shared.sent);
+        let timeout = self.group.shared.timings.append_timeout;
         failure.into_rpc(RPCTypes::AppendEntries, self.route, timeout)
     }
 
-    fn footing(&mut self) -> &mut Footing {
-        &mut self.footing
-    }
-
-    fn window(&self) -> Window {
-        self.shared.windows.share(self.store, || Semaphore::new(WINDOW))
+    fn lag(&mut self) -> &mut Lag {
+        &mut self.lag
     }
 }
+
+type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
 impl RaftNetworkV2<TypeConfig> for PeerReplica {
     type SnapshotData = SnapshotData;
@@ -250,39 +190,36 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let call = self.append(rpc, None).0;
-        let appended = match call.await.map_err(|failure| self.failed(failure))? {
-            Outcome::Answered(appended) => appended,
-            Outcome::Told => Appended::Success,
-        };
-        Ok(convert::from_appended(appended))
+    ) -> RpcResult<AppendResult<TypeConfig>> {
+        let prev = rpc.prev_log_id;
+        let last = rpc.entries.last().map(|entry| entry.log_id).or(prev);
+        let response = self.append(rpc).0.await;
+        let result = response.and_then(|appended| Ok(convert::append_result(appended, prev, last)?));
+        result.map_err(|failure| self.failed(failure))
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<
-        's,
-        Result<
-            BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>,
-            RPCError<TypeConfig>,
-        >,
-    >
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<AppendResult<TypeConfig>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        let acknowledge = option.acknowledge().cloned();
-        let catch_up = CatchUp::new(self.footing, option.clone());
-        let news = News::new(self.may_wait, self.shared.timings.heartbeat, option);
-        let gather = self.shared.timings.spare_gather;
-        let first = Duration::from_micros(clock::random_below(gather.as_micros() as u64));
-        let pace = Pace::new(self.spares.clone(), self.route.to, gather).at_first(first);
-        let horizon = self.horizon.clone();
-        let pipeline = Pipeline::new(self, input, news, pace, catch_up, horizon).acknowledging(acknowledge);
-        let pipeline: BoxStream<'s, _> = Box::pin(pipeline);
-        Box::pin(async move { Ok(pipeline) })
+        if self.beats.is_some() {
+            return stream_append_sequential(self, input, option);
+        }
+        Box::pin(async move {
+            if self.lag == Lag::Unknown {
+                self.probe().await.map_err(|failure| self.failed(failure))?;
+            }
+            let GroupNetwork { shared, .. } = &self.group;
+            let commit_delay = CommitDelay::new(self.group.can_delay_commit, shared.timings.heartbeat);
+            let window = shared.windows.share(self.store, || Semaphore::new(WINDOW_BYTES));
+            let catch_up = CatchUp::new(window, self.group.disk_reads.clone());
+            let horizon = self.group.horizon.clone();
+            Ok(Box::pin(Pipeline::new(self, input, commit_delay, catch_up, horizon)) as BoxStream<'s, _>)
+        })
     }
 
     async fn vote(
@@ -308,15 +245,15 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        if self.spares.leaves_alone(self.route.to) {
+        if self.is_paused() {
             drop(snapshot);
             return tokio::select! {
                 closed = cancel => Err(closed.into()),
                 () = clock::sleep(snapshot::PUT_OFF) => Err(SendError::from(Failure::LeftAlone).into_streaming()),
             };
         }
-        let sending = snapshot::send(&self.shared, self.route, self.store, vote, snapshot);
-        let snapshots = &self.shared.sent.snapshots;
+        let sending = snapshot::send(&self.group.shared, self.route, self.store, vote, snapshot);
+        let snapshots = &self.group.shared.sent.snapshots;
         tokio::select! {
             biased;
             closed = cancel => {
@@ -341,34 +278,25 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let how = (method::RAFT_TRANSFER, RPCTypes::TransferLeader);
-        let sent = self.shared.sent.transfer.clone();
+        let sent = self.group.shared.sent.transfer.clone();
         let message = convert::transfer(self.route, &request);
         let answer: TransferAnswer = self.ask(how, sent, message, option.soft_ttl()).await?;
         Ok(convert::from_transfer_answer(&request, answer))
     }
 
-    /// As [`RaftTimings::config`](crate::raft::network::RaftTimings::config) says.
-    fn backoff(&self) -> Option<Backoff> {
-        None
-    }
 }
 
 impl Future for AppendCall {
-    type Output = Result<Outcome, Failure>;
+    type Output = Result<Appended, Failure>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let appended = match &mut *self {
-            Self::Told(answer) => return answer.poll_unpin(context),
-            Self::Sent(call) => ready!(call.poll_unpin(context))
-                .map_err(Failure::from)
-                .and_then(read_appended),
-            Self::Gathered(answer) => ready!(answer.poll_unpin(context)).unwrap_or(Err(Failure::Stopped)),
+        Poll::Ready(match &mut *self {
+            Self::Sent(call) => {
+                let body = ready!(call.poll_unpin(context))?;
+                proto::decode::<Result<Appended, Refusal>>(&body)?.map_err(Failure::from)
+            }
+            Self::Batched(response) => ready!(response.poll_unpin(context)).unwrap_or(Err(Failure::Stopped)),
             Self::Failed(failure) => Err(failure.take().unwrap_or(Failure::Stopped)),
-        };
-        Poll::Ready(appended.map(Outcome::Answered))
+        })
     }
-}
-
-pub(super) fn read_appended(answer: Bytes) -> Result<Appended, Failure> {
-    proto::decode::<Result<Appended, Refusal>>(&answer)?.map_err(Failure::from)
 }

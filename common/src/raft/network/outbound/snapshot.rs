@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::error::StreamingError;
+use openraft::errors::StreamingError;
 
 use super::Shared;
 use super::failure::Failure;
@@ -75,7 +75,7 @@ impl SendError {
 
     /// openraft backs off from all of them: each attempt costs a pass over the data.
     pub(super) fn into_streaming(self) -> StreamingError<TypeConfig> {
-        openraft::error::Unreachable::new(&self).into()
+        openraft::errors::Unreachable::new(&self).into()
     }
 }
 

@@ -9,13 +9,14 @@ use bytes::Bytes;
 use dashmap::DashMap;
 use futures::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::error::ForwardReason;
+use openraft::errors::ForwardReason;
 use openraft::network::RaftNetworkFactory;
 use openraft::{Config, RaftMetrics, ReadPolicy};
 use parking_lot::{Mutex, RwLock};
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::TaskTracker;
 
 use super::memory::{MemoryLog, MemoryMachine};
 use crate::clock::{self, Instant};
@@ -26,7 +27,7 @@ use crate::net::{
 use crate::proto::raft::{Append, Heartbeats, SnapshotHeader, SnapshotMessage};
 use crate::proto::{self, method};
 use crate::raft::network::{
-    Groups, Horizon, Inbound, Leader, Outbound, Patience, PeerReplica, RaftTimings, Resolve, SnapshotLimits,
+    Groups, Horizon, Inbound, Leader, Outbound, PeerReplica, RaftTimings, Resolve, SnapshotLimits,
     Staging, is_raft,
 };
 use crate::raft::types::{Command, Node, Raft, TypeConfig};
@@ -114,7 +115,7 @@ impl Groups<MemoryMachine> for Host {
 }
 
 /// A request that waits, and when it arrived.
-type Late = (Instant, Request, Reply);
+pub(super) type Late = (Instant, Request, Reply);
 
 /// Serves a process and keeps count of what comes in.
 pub(super) struct Gate {
@@ -178,7 +179,7 @@ impl Service for Gate {
         assert!(is_raft(request.method));
         self.note(&request);
         let late = self.late.lock().clone();
-        match late.filter(|_| request.method == method::RAFT_APPEND) {
+        match late.filter(|late| !late.is_closed() && request.method == method::RAFT_APPEND) {
             Some(late) => drop(late.send((clock::now(), request, reply))),
             None => self.inbound.handle(request, reply),
         }
@@ -194,15 +195,12 @@ pub(super) struct Process {
     pub(super) client: Client,
     machines: DashMap<RangeId, MemoryMachine>,
     horizons: DashMap<RangeId, Horizon>,
-    may_wait: Patience,
-    /// How long its disk takes for a write.
-    lag: Duration,
     dir: TempDir,
     _running: DropGuard,
 }
 
 impl Process {
-    async fn start(world: &Arc<World>, store: StoreId, may_wait: Patience, lag: Duration) -> Self {
+    async fn start(world: &Arc<World>, store: StoreId) -> Self {
         let dir = tempfile::tempdir().expect("tempdir");
         let staging = Staging::open(dir.path(), SnapshotLimits::default()).expect("staging");
         let cluster = ClusterIdCell::known(ClusterId(1));
@@ -246,8 +244,6 @@ impl Process {
             client,
             machines,
             horizons,
-            may_wait,
-            lag,
             dir,
             _running,
         }
@@ -263,9 +259,9 @@ impl Process {
         let (range, replica) = (RangeId(range), replica(range, self.store.0));
         let machine = MemoryMachine::default();
         self.machines.insert(range, machine.clone());
-        let network = self.outbound.group(range, replica, self.may_wait);
+        let network = self.outbound.group(range, replica, |_| true, TaskTracker::new());
         self.horizons.insert(range, network.horizon());
-        let log = MemoryLog::lagging(self.lag);
+        let log = MemoryLog::default();
         let raft = Raft::new(replica, config(timings), network, log, machine)
             .await
             .expect("starts");
@@ -295,10 +291,21 @@ impl Process {
             .clone()
     }
 
+    /// Diverts incoming appends to the returned channel until it is dropped.
+    pub(super) fn intercept_appends(&self) -> mpsc::UnboundedReceiver<Late> {
+        let (late, waiting) = mpsc::unbounded_channel();
+        *self.gate.late.lock() = Some(late);
+        waiting
+    }
+
+    /// Delivers an intercepted append.
+    pub(super) fn deliver(&self, (_, request, reply): Late) {
+        self.gate.inbound.handle(request, reply);
+    }
+
     /// Has appends wait for so long from now on, each, before they are looked at in their order.
     pub(super) fn slow_down(&self, by: Duration) {
-        let (late, mut waiting) = mpsc::unbounded_channel();
-        *self.gate.late.lock() = Some(late);
+        let mut waiting = self.intercept_appends();
         let gate = Arc::downgrade(&self.gate);
         tokio::spawn(async move {
             while let Some((arrived, request, reply)) = waiting.recv().await {
@@ -315,7 +322,7 @@ impl Process {
             store: StoreId(store),
         };
         self.outbound
-            .group(RangeId(range), from, |_| false)
+            .group(RangeId(range), from, |_| false, TaskTracker::new())
             .new_client(to, &node)
             .await
     }
@@ -336,13 +343,8 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) async fn start(processes: u64) -> Self {
-        Self::start_with(processes, |_| false, Duration::ZERO).await
-    }
-
-    /// The same, with disks that take `lag` for a write. Commands that `may_wait` are sent by a core itself, as writes are.
-    pub(super) async fn start_with(processes: u64, may_wait: Patience, lag: Duration) -> Self {
         let world = Arc::new(World::default());
-        let starting = (1..=processes).map(|store| Process::start(&world, StoreId(store), may_wait, lag));
+        let starting = (1..=processes).map(|store| Process::start(&world, StoreId(store)));
         let processes = join_all(starting).await;
         Self { world, processes }
     }

@@ -26,21 +26,11 @@ use crate::raft::types::{
 #[derive(Clone, Default)]
 pub(super) struct MemoryLog(Arc<Mutex<LogInner>>);
 
-impl MemoryLog {
-    /// One whose disk takes so long for each write.
-    pub(super) fn lagging(by: Duration) -> Self {
-        let log = Self::default();
-        log.0.lock().lag = by;
-        log
-    }
-}
-
 #[derive(Default)]
 struct LogInner {
     vote: Option<Vote>,
     purged: Option<LogId>,
     entries: BTreeMap<u64, Entry>,
-    lag: Duration,
 }
 
 impl RaftLogReader<TypeConfig> for MemoryLog {
@@ -88,20 +78,9 @@ impl RaftLogStorage<TypeConfig> for MemoryLog {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let lag = {
-            let mut log = self.0.lock();
-            log.entries
-                .extend(entries.into_iter().map(|entry| (entry.log_id.index, entry)));
-            log.lag
-        };
-        if lag.is_zero() {
-            callback.io_completed(Ok(()));
-            return Ok(());
-        }
-        tokio::spawn(async move {
-            clock::sleep(lag).await;
-            callback.io_completed(Ok(()));
-        });
+        let entries = entries.into_iter().map(|entry| (entry.log_id.index, entry));
+        self.0.lock().entries.extend(entries);
+        callback.io_completed(Ok(()));
         Ok(())
     }
 

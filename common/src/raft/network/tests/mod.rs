@@ -6,4 +6,4 @@ mod memory;
 mod replication;
 mod snapshots;
 mod voting;
-mod waking;
+mod upstream;

@@ -1,7 +1,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use openraft::error::RPCError;
+use openraft::errors::RPCError;
 use openraft::network::{RPCOption, RaftNetworkV2};
 use openraft::raft::AppendEntriesRequest;
 
@@ -49,26 +49,6 @@ async fn large_commands_pass() {
         })
         .await;
     }
-    cluster.stop().await;
-}
-
-#[tokio::test]
-async fn a_follower_that_could_not_be_reached_is_tried_with_one_entry() {
-    let cluster = Cluster::start(3).await;
-    let leader = cluster.range(1, &[1, 2, 3]).await;
-    let follower = cluster.process(3);
-    let has = |count| follower.machine(1).commands().len() == count;
-    write(&leader, 0, 1, 32).await;
-    until("the follower has the first", || has(1)).await;
-    cluster.world.isolate(3);
-    // Too large to be sent past the stream, which so is the one that fails.
-    write(&leader, 1, 1, 128 << 10).await;
-    write(&leader, 2, 199, 32).await;
-    follower.gate.entries.lock().clear();
-    cluster.world.heal();
-    until("the follower has everything", || has(201)).await;
-    let entries = follower.gate.entries.lock().clone();
-    assert!(entries[0] == 1 && entries.len() < 100, "{entries:?}");
     cluster.stop().await;
 }
 

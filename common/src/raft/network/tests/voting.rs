@@ -1,15 +1,15 @@
 use std::sync::atomic::Ordering;
 
-use openraft::error::RPCError;
+use openraft::errors::RPCError;
 use openraft::network::{RPCOption, RaftNetworkV2};
 use openraft::raft::{TransferLeaderRequest, VoteRequest};
 
-use super::cluster::{Cluster, PATIENCE, metrics, patient, replica, same, until, write};
+use super::cluster::{Cluster, PATIENCE, metrics, replica, same, until, write};
 use crate::raft::network::RaftTimings;
 use crate::raft::types::{LogId, Vote};
 
 /// A candidate's request that any voter free to vote would grant.
-fn candidacy(term: u64, from: u64) -> VoteRequest<crate::raft::types::TypeConfig> {
+pub(super) fn candidacy(term: u64, from: u64) -> VoteRequest<crate::raft::types::TypeConfig> {
     let far_ahead = LogId {
         leader_id: openraft::vote::leader_id_std::CommittedLeaderId::new(term),
         index: 1 << 40,
@@ -69,47 +69,8 @@ async fn a_pre_vote_under_a_live_leader_is_denied_and_changes_nothing() {
     cluster.stop().await;
 }
 
-#[tokio::test]
-async fn of_two_that_stand_at_once_one_is_elected_at_the_first_try() {
-    let cluster = Cluster::start(3).await;
-    for (range, heirs) in [(1, [2, 3]), (2, [3, 2])] {
-        let term = orphan(&cluster, range, &patient()).await;
-        let heirs = heirs.map(|store| cluster.process(store).raft(range));
-        for heir in &heirs {
-            heir.trigger().elect(true).await.expect("it stands");
-        }
-        let elected = || {
-            heirs
-                .iter()
-                .map(|heir| metrics(heir))
-                .find(|it| it.state.is_leader())
-        };
-        until("one of them leads", || elected().is_some()).await;
-        assert_eq!(elected().map(|it| it.current_term), Some(term + 1));
-    }
-    cluster.stop().await;
-}
-
-#[tokio::test]
-async fn a_rival_that_never_wins_is_given_way_to_but_once_in_a_term() {
-    let cluster = Cluster::start(3).await;
-    let term = orphan(&cluster, 1, &RaftTimings::default()).await;
-    let heir = cluster.process(2).raft(1);
-    let mut rival = cluster.process(1).line(1, replica(1, 9), replica(1, 2), 2).await;
-    let stands_in_vain = async {
-        while metrics(&heir).current_term == term {
-            let asked = rival.pre_vote(candidacy(term + 1, 9), RPCOption::new(PATIENCE));
-            asked.await.expect("an answer");
-            heir.trigger().elect(true).await.expect("it stands");
-        }
-    };
-    let ended = tokio::time::timeout(PATIENCE, stands_in_vain).await;
-    ended.expect("the heir gets its turn");
-    cluster.stop().await;
-}
-
 /// A range whose replicas on stores 2 and 3 have the same log, no leader, no lease and no timers. Returns their term.
-async fn orphan(cluster: &Cluster, range: u64, timings: &RaftTimings) -> u64 {
+pub(super) async fn orphan(cluster: &Cluster, range: u64, timings: &RaftTimings) -> u64 {
     cluster.process(1).create(range).await;
     for store in [2, 3] {
         let heir = cluster.process(store).create_with(range, timings).await;
