@@ -108,7 +108,7 @@ fn present(member: &Member) -> Present {
         .filter_map(|(id, matched)| Some((*id, matched.as_ref()?.index)));
     Present {
         voters: membership.voter_ids().collect(),
-        learners: membership.learner_ids().collect(),
+        learners: membership.non_write_voter_ids().collect(),
         lag: matched
             .map(|(id, index)| (id, last.saturating_sub(index)))
             .collect(),

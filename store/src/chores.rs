@@ -80,9 +80,7 @@ fn tend(host: &Host, everybody: bool, now: Instant) -> Vec<Arc<Replica>> {
 
 /// One replica's compaction syncs what all of them have written, so others come along.
 async fn compact(replicas: &[Arc<Replica>], now: Instant) {
-    let wishes: Vec<_> = replicas.iter()
-        .map(|replica| replica.compaction(now))
-        .collect();
+    let wishes: Vec<_> = replicas.iter().map(|replica| replica.compaction(now)).collect();
     let due = wishes.contains(&Compaction::Due);
     for (replica, wish) in replicas.iter().zip(wishes) {
         if due && wish != Compaction::No {

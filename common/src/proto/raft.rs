@@ -16,7 +16,7 @@ mod append;
 mod tests;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
 
 use crate::ids::{RangeId, ReplicaId, StoreId};
 
@@ -25,6 +25,18 @@ pub const MAX_CHUNK_BYTES: usize = 1024 * 1024;
 
 /// Most heartbeats in one message.
 pub const MAX_BEATS: usize = 4096;
+
+/// Largest term or log index in a message. No real group reaches it, and openraft panics when a
+/// term or index overflows.
+pub const MAX_COUNTER: u64 = u64::MAX / 2;
+
+/// Decodes a term or a log index, and rejects one above [`MAX_COUNTER`].
+fn counter<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+    match u64::deserialize(deserializer)? {
+        value @ ..=MAX_COUNTER => Ok(value),
+        _ => Err(de::Error::custom("Raft term or index is out of range")),
+    }
+}
 
 /// Between whom a message travels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -41,8 +53,10 @@ pub struct Route {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LogId {
     /// Term of the leader that proposed it.
+    #[serde(deserialize_with = "counter")]
     pub term: u64,
     /// Its index.
+    #[serde(deserialize_with = "counter")]
     pub index: u64,
 }
 
@@ -50,6 +64,7 @@ pub struct LogId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vote {
     /// The term.
+    #[serde(deserialize_with = "counter")]
     pub term: u64,
     /// Who it is for.
     pub replica: ReplicaId,
@@ -119,13 +134,15 @@ pub struct VoteRequest {
     /// From the candidate to a voter.
     pub route: Route,
     /// The term that the candidate wants to lead.
+    #[serde(deserialize_with = "counter")]
     pub term: u64,
     /// The end of its log.
     pub last: Option<LogId>,
     /// Whether it only asks if it would be elected; nothing changes at the receiver.
     pub pre: bool,
-    /// Whether the leader asked it to take over, so that the leader's lease is no reason to refuse.
-    pub transfer: bool,
+    /// The vote of the leader that asked the candidate to take over, if any. A follower of that
+    /// leader grants the vote even while the leader's lease is valid.
+    pub transfer_from: Option<Vote>,
 }
 
 /// The answer to a [`VoteRequest`].
@@ -145,6 +162,7 @@ pub struct Transfer {
     /// From the leader to a voter.
     pub route: Route,
     /// The term that the sender leads.
+    #[serde(deserialize_with = "counter")]
     pub term: u64,
     /// Who shall lead next.
     pub target: ReplicaId,
@@ -169,6 +187,7 @@ pub struct Beat {
     /// From the leader to a follower or learner.
     pub route: Route,
     /// The term that the sender leads.
+    #[serde(deserialize_with = "counter")]
     pub term: u64,
     /// An entry that the receiver is known to have.
     pub prev: Option<LogId>,
@@ -196,6 +215,7 @@ pub struct SnapshotHeader {
     /// From the leader to a follower or learner.
     pub route: Route,
     /// The term that the sender leads.
+    #[serde(deserialize_with = "counter")]
     pub term: u64,
     /// Names this transfer. A sender that lost its connection goes on under the same name.
     pub transfer: u64,

@@ -72,13 +72,13 @@ pub type LogId = openraft::LogId<CommittedLeaderId>;
 /// A vote.
 pub type Vote = openraft::Vote<LeaderId>;
 /// What an entry carries.
-pub type Payload = openraft::EntryPayload<Command, ReplicaId, Node>;
+pub type Payload = openraft::EntryPayload<Command, Membership>;
 /// A log entry.
 pub type Entry = openraft::Entry<CommittedLeaderId, Payload>;
 /// A membership.
 pub type Membership = openraft::Membership<ReplicaId, Node>;
 /// A membership and the entry that made it.
-pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId, ReplicaId, Node>;
+pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
 
 impl RaftTypeConfig for TypeConfig {
     type D = Command;
@@ -88,6 +88,8 @@ impl RaftTypeConfig for TypeConfig {
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = Vote;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<ReplicaId, Node>;
     type Payload = Payload;
     type Entry = Entry;
     type AsyncRuntime = TokioRuntime;
@@ -100,15 +102,14 @@ impl RaftTypeConfig for TypeConfig {
     where
         T: Send + 'static;
     type ErrorSource = BoxedErrorSource;
-
 }
 
 /// The handle of a group whose state machine is `SM`.
 pub type Raft<SM> = openraft::Raft<TypeConfig, SM>;
 /// A snapshot's position and membership.
-pub type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, ReplicaId, Node>;
+pub type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, Membership>;
 /// A snapshot: its meta and its content.
-pub type Snapshot = openraft::Snapshot<CommittedLeaderId, ReplicaId, Node, SnapshotData>;
+pub type Snapshot = openraft::Snapshot<CommittedLeaderId, Membership, SnapshotData>;
 
 /// A snapshot's content, as the sender and as the receiver have it. Neither ever holds it in memory.
 pub enum SnapshotData {

@@ -64,7 +64,7 @@ fn raft() -> Vec<Seed> {
         term: 4,
         last: Some(LAST),
         pre: true,
-        transfer: false,
+        transfer_from: None,
     };
     let given = Vote {
         term: 4,

@@ -9,7 +9,6 @@ use holdfast_common::range::{Replica, Role};
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::{Cluster, FIRST, PATIENCE, Timers, eventually, key, replica};
-use crate::hibernate::judge;
 use crate::read::lease::Lease;
 
 #[tokio::test]
@@ -75,7 +74,7 @@ async fn a_leadership_is_handed_over_though_nobody_waits_for_it_any_more() {
     let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
     let leader = cluster.store(1).host.replica(FIRST).unwrap();
     let to = replica(FIRST, 2);
-    leader.enlist(to, PATIENCE).await;
+    leader.wait_until_caught_up(to, PATIENCE).await;
     eventually("the next leader has everything", || async {
         let last = leader.raft.metrics().borrow_watched().last_log_index;
         (leader.matched(to) >= last).then_some(())

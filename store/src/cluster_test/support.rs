@@ -52,10 +52,10 @@ async fn nobody_votes_for_another_while_a_leader_reads_on_its_word() {
         term: leader.term() + 1,
         last: Some(LogId {
             term: leader.term(),
-            index: u64::MAX,
+            index: 1 << 40,
         }),
         pre: false,
-        transfer: false,
+        transfer_from: None,
     };
     cluster.cut_off(store).await;
     eventually("a vote against the leader", || async {

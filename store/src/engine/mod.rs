@@ -33,7 +33,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use fjall::AbstractTree as _;
 use holdfast_common::clock;
-use holdfast_common::key::Key;
 use holdfast_common::raft::lsm;
 use holdfast_common::raft::tables::Backlog;
 use tokio::sync::{oneshot, watch};
@@ -47,7 +46,6 @@ pub use view::{Rows, View};
 use committer::{Committer, Request, Shared};
 pub(crate) use hash::KeyHash;
 
-use crate::keys::RecordKey;
 use crate::metrics::{self, Cache};
 
 /// How an engine is opened.

@@ -1,6 +1,5 @@
 //! Who may sleep, who agrees to it, who has to wake, and who follows a leader that is lost: pure.
 
-use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 use std::time::Duration;
 

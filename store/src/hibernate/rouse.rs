@@ -61,7 +61,8 @@ impl Due {
 /// Rouses who has to be; how many.
 pub(super) fn in_turn(host: &Host, now: Instant) -> usize {
     let replicas = host.replicas();
-    let mut due: Vec<_> = replicas.iter()
+    let mut due: Vec<_> = replicas
+        .iter()
         .inspect(|replica| replica.mind_restraint(now))
         .filter_map(|replica| Some((replica, due(replica, now)?)))
         .collect();

@@ -12,7 +12,6 @@ use tokio::sync::Notify;
 
 use super::Host;
 use crate::machine::RangeMachine;
-use crate::replica::Replica;
 use crate::snapshot;
 
 impl Groups<RangeMachine> for Host {

@@ -24,7 +24,7 @@ use holdfast_common::proto::placement::StepError;
 use holdfast_common::raft::log::LogEngine;
 use holdfast_common::raft::network::{CanDelayCommit, Outbound, RaftTimings};
 use holdfast_common::raft::types::{Raft, TypeConfig};
-use openraft::errors::Fatal;
+use openraft::errors::RaftError;
 use openraft::{Config, ConfigError};
 use tokio::sync::{Mutex, Notify, OwnedMutexGuard};
 use tokio_util::task::TaskTracker;
@@ -59,12 +59,12 @@ pub enum Error {
     #[error(transparent)]
     Engine(#[from] crate::engine::Error),
     /// Its group does not start.
-    #[error("the Raft group of range {range} does not start: {fatal}")]
+    #[error("the Raft group of range {range} does not start: {error}")]
     Group {
         /// The range.
         range: RangeId,
         /// Why.
-        fatal: Fatal<TypeConfig>,
+        error: RaftError<TypeConfig, ConfigError>,
     },
 }
 
@@ -315,7 +315,7 @@ impl Host {
         let network = self.outbound.group(range, replica, is_write, log.disk_reads());
         let (hush, paused, horizon) = (network.hush(), network.paused(), network.horizon());
         let raft = Raft::new(replica, self.config.clone(), network, log, machine).await;
-        let raft = raft.map_err(|fatal| Error::Group { range, fatal })?;
+        let raft = raft.map_err(|error| Error::Group { range, error })?;
         self.site.ranges.insert(range, replica, shared.clone());
         let group = Group {
             raft,

@@ -139,5 +139,4 @@ mod tests {
         let candidate = Vote::new(4, ReplicaId(1));
         assert!(!tells_all(&candidate, committed(4).as_ref()));
     }
-
 }

@@ -7,6 +7,7 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 use openraft::metrics::RaftServerMetrics;
+use openraft::type_config::alias::WatchReceiverOf;
 
 use super::Replica;
 use super::succession::Allegiance;
@@ -14,19 +15,20 @@ use super::writes::stopping;
 use crate::metrics::{self, Election, Role};
 use crate::read::lease::Voting;
 
-/// Runs until the replica is stopped. Woken only when the vote, the state, the leader, the membership or the
-/// bounds change.
+/// Runs until the replica is stopped. Acts whenever the vote, the role, the leader, the membership
+/// or the bounds change.
 pub(super) async fn run(replica: Arc<Replica>) {
     let mut states = replica.raft.server_metrics();
     let mut led = false;
     let mut stood = None;
     loop {
-        let standing = standing(&states.borrow_watched());
+        let state = states.borrow_watched().clone();
+        let standing = standing(&state);
         observe(stood, standing);
         stood = standing;
-        let follows = follows(&states.borrow_watched());
+        let follows = follows(&state);
         replica.note_leader(follows);
-        let leads = leads(&replica, &states.borrow_watched());
+        let leads = leads(&replica, &state);
         if leads != led {
             led = leads;
             replica.set_ticks(|ticks| ticks.leads = leads);
@@ -46,11 +48,29 @@ pub(super) async fn run(replica: Arc<Replica>) {
             biased;
             () = replica.stopped.cancelled() => return,
             () = replica.merging.notified() => {}
-            changed = states.changed() => if changed.is_err() {
+            is_running = next_change(&mut states, state) => if !is_running {
                 return group_ended(&replica);
             },
         }
     }
+}
+
+/// Waits until the server metrics differ from `seen`. Returns false if the group has stopped.
+///
+/// openraft also publishes them for every append that a follower receives, to update
+/// `last_leader_contact`. Those updates are ignored.
+async fn next_change(
+    states: &mut WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
+    mut seen: RaftServerMetrics<TypeConfig>,
+) -> bool {
+    while states.changed().await.is_ok() {
+        let state = states.borrow_watched();
+        seen.last_leader_contact = state.last_leader_contact;
+        if *state != seen {
+            return true;
+        }
+    }
+    false
 }
 
 fn leads(replica: &Replica, state: &RaftServerMetrics<TypeConfig>) -> bool {

@@ -4,7 +4,6 @@ use std::cmp::Ordering;
 use std::collections::VecDeque;
 use std::mem;
 
-
 /// Room for so many values is kept, though nothing needs it.
 const SPARE: usize = 32;
 

@@ -10,7 +10,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::{Append, Entry, LogId, Membership, Payload, Route};
+use super::{Append, Entry, LogId, MAX_COUNTER, Membership, Payload, Route};
 use crate::ids::{RangeId, ReplicaId};
 use crate::proto::{DecodeError, VERSION};
 
@@ -106,13 +106,10 @@ impl Append {
 
     /// Whether indexes stay in bounds and terms neither fall nor exceed the sender's.
     fn is_plausible(&self) -> bool {
-        let (mut term, next) = match self.prev {
-            Some(prev) => (prev.term, prev.index.checked_add(1)),
-            None => (0, Some(0)),
-        };
-        let fits = next
-            .and_then(|next| next.checked_add(self.entries.len() as u64))
-            .is_some();
+        let mut term = self.prev.map_or(0, |prev| prev.term);
+        let ids = [self.prev, self.commit].into_iter().flatten();
+        let counters = ids.flat_map(|id| [id.term, id.index]);
+        let fits = counters.chain([self.term]).all(|value| value <= MAX_COUNTER);
         let rising = self
             .entries
             .iter()

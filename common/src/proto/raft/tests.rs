@@ -14,11 +14,11 @@ fn route() -> impl Strategy<Value = Route> {
 }
 
 fn log_id() -> impl Strategy<Value = LogId> {
-    any::<(u64, u64)>().prop_map(|(term, index)| LogId { term, index })
+    (0..=MAX_COUNTER, 0..=MAX_COUNTER).prop_map(|(term, index)| LogId { term, index })
 }
 
 fn vote() -> impl Strategy<Value = Vote> {
-    any::<(u64, u64, bool)>().prop_map(|(term, replica, committed)| Vote {
+    (0..=MAX_COUNTER, any::<u64>(), any::<bool>()).prop_map(|(term, replica, committed)| Vote {
         term,
         replica: ReplicaId(replica),
         committed,
@@ -103,7 +103,7 @@ fn snapshot_message() -> impl Strategy<Value = SnapshotMessage> {
             |(route, [term, transfer, len, checksum], last, membership_log_id, membership)| {
                 SnapshotMessage::Offer(SnapshotHeader {
                     route,
-                    term,
+                    term: term / 2,
                     transfer,
                     last,
                     membership_log_id,
@@ -168,10 +168,10 @@ proptest! {
 
     #[test]
     fn votes_come_back(
-        route in route(), term: u64, last in option::of(log_id()), pre: bool, transfer: bool,
+        route in route(), term in 0..=MAX_COUNTER, last in option::of(log_id()), pre: bool, transfer: bool,
         vote in vote(), granted: bool, refusal in refusal(),
     ) {
-        let request = VoteRequest { route, term, last, pre, transfer };
+        let request = VoteRequest { route, term, last, pre, transfer_from: transfer.then_some(vote) };
         prop_assert_eq!(decode(&encode(&request)), Ok(request));
         let answer = Ok::<_, Refusal>(VoteAnswer { vote, granted, last });
         prop_assert_eq!(decode(&encode(&answer)), Ok(answer));
@@ -181,7 +181,7 @@ proptest! {
 
     #[test]
     fn transfers_come_back(
-        route in route(), term: u64, target: u64, last in option::of(log_id()), vote in vote(),
+        route in route(), term in 0..=MAX_COUNTER, target: u64, last in option::of(log_id()), vote in vote(),
     ) {
         let request = Transfer { route, term, target: ReplicaId(target), last };
         prop_assert_eq!(decode(&encode(&request)), Ok(request));
@@ -192,7 +192,7 @@ proptest! {
 
     #[test]
     fn heartbeats_come_back(
-        beats in vec((route(), any::<u64>(), option::of(log_id()), option::of(log_id())), 0..20),
+        beats in vec((route(), 0..=MAX_COUNTER, option::of(log_id()), option::of(log_id())), 0..20),
         answers in vec(prop::result::maybe_ok(appended(), refusal()), 0..20),
     ) {
         let beats = beats.into_iter().map(|(route, term, prev, commit)| Beat { route, term, prev, commit }).collect();
@@ -293,4 +293,39 @@ fn a_count_is_not_believed_before_its_bytes_are_there() {
     body.pop();
     body.extend([0xff, 0xff, 0xff, 0xff, 0x0f]);
     assert!(Append::decode(body.into()).is_err());
+}
+
+#[test]
+fn a_term_or_index_that_could_overflow_is_rejected() {
+    let route = Route {
+        range: RangeId(1),
+        from: ReplicaId(1),
+        to: ReplicaId(2),
+    };
+    for (term, index) in [(MAX_COUNTER + 1, 1), (1, MAX_COUNTER + 1)] {
+        let commit = Some(LogId { term: 1, index });
+        let (prev, entries) = (None, Vec::new());
+        assert!(
+            decode::<Beat>(&encode(&Beat {
+                route,
+                term,
+                prev,
+                commit
+            }))
+            .is_err()
+        );
+        assert!(
+            Append::decode(
+                Append {
+                    route,
+                    term,
+                    prev,
+                    commit,
+                    entries
+                }
+                .encode()
+            )
+            .is_err()
+        );
+    }
 }

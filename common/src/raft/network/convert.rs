@@ -191,7 +191,7 @@ pub(super) fn vote_request(
         term,
         last,
         pre,
-        transfer: rpc.leadership_transfer,
+        transfer_from: rpc.leadership_transfer_from.map(vote),
     })
 }
 
@@ -199,7 +199,7 @@ pub(super) fn from_vote_request(request: &wire::VoteRequest) -> VoteRequest<Type
     VoteRequest {
         vote: Vote::new(request.term, request.route.from),
         last_log_id: request.last.map(from_log_id),
-        leadership_transfer: request.transfer,
+        leadership_transfer_from: request.transfer_from.map(from_vote),
     }
 }
 

@@ -106,8 +106,14 @@ fn a_conflict_is_checked_against_its_request() {
         let (log_id, hint) = (id(3, 4), hint.map(ConflictHint::new));
         Ok(Err(AppendError::Conflict { log_id, hint }))
     };
-    assert_eq!(append_result(conflict(3), prev, last), with_hint(Some(vec![id(2, 3)])));
-    assert_eq!(append_result(wire::Appended::Conflict(None), prev, last), with_hint(Some(vec![])));
+    assert_eq!(
+        append_result(conflict(3), prev, last),
+        with_hint(Some(vec![id(2, 3)]))
+    );
+    assert_eq!(
+        append_result(wire::Appended::Conflict(None), prev, last),
+        with_hint(Some(vec![]))
+    );
     for impossible in [4, u64::MAX] {
         assert_eq!(append_result(conflict(impossible), prev, last), with_hint(None));
     }
@@ -117,7 +123,7 @@ fn a_conflict_is_checked_against_its_request() {
 #[test]
 fn votes_and_snapshots_come_back() {
     let rpc = VoteRequest {
-        leadership_transfer: true,
+        leadership_transfer_from: Some(Vote::new_committed(7, ReplicaId(5))),
         ..VoteRequest::new(Vote::new(8, ReplicaId(2)), None)
     };
     assert_eq!(

@@ -23,7 +23,10 @@ where
 {
     let mut task = Box::pin(async move {
         let result = raft.append_entries(append).await;
-        respond::<Appended>(reply, &result.map(convert::appended).map_err(|_| Refusal::Stopped));
+        respond::<Appended>(
+            reply,
+            &result.map(convert::appended).map_err(|_| Refusal::Stopped),
+        );
     });
     // Spawned tasks may start in any order, and a reordered append causes a conflict and a resend.
     // The first poll queues the request, so it happens here. `unconstrained` keeps tokio's

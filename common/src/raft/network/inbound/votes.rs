@@ -62,7 +62,7 @@ where
 
 /// The last term whose leader has asked for another, as far as `request` tells.
 pub(super) fn given_up(request: &VoteRequest) -> Option<u64> {
-    request.transfer.then(|| request.term.saturating_sub(1))
+    request.transfer_from.map(|leader| leader.term)
 }
 
 /// The replica that `route` names, if it is here and may vote.

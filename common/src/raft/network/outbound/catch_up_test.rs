@@ -8,7 +8,13 @@ const FULL: u64 = 256;
 
 /// A stream to a follower that stands so, at a store with that window.
 fn standing(lag: Lag, window: &Window) -> Bench {
-    bench_on(Script { lag, ..Script::default() }, window)
+    bench_on(
+        Script {
+            lag,
+            ..Script::default()
+        },
+        window,
+    )
 }
 
 /// One that has sent what it may of three full appends; much is lacking after them, too.
@@ -106,9 +112,15 @@ async fn a_place_is_kept_while_the_log_is_read_and_not_when_there_is_nothing_to_
     let window = window();
     let mut bench = standing(Lag::Large(None), &window);
     let reading = bench.disk_reads.token();
-    assert_eq!((bench.acknowledged(), window.available_permits()), (None, WINDOW_BYTES - MAX_APPEND_WEIGHT));
+    assert_eq!(
+        (bench.acknowledged(), window.available_permits()),
+        (None, WINDOW_BYTES - MAX_APPEND_WEIGHT)
+    );
     drop(reading);
-    assert_eq!((bench.acknowledged(), window.available_permits()), (None, WINDOW_BYTES));
+    assert_eq!(
+        (bench.acknowledged(), window.available_permits()),
+        (None, WINDOW_BYTES)
+    );
     assert_eq!(bench.lag(), Lag::Small);
 }
 
@@ -128,10 +140,7 @@ async fn who_waits_for_its_turn_does_not_hold_the_log_beyond_the_horizon() {
 
 #[tokio::test(start_paused = true)]
 async fn a_probe_that_is_contradicted_has_the_search_take_turns_and_a_new_leaders_first_append_does_not() {
-    for (before, after) in [
-        (Lag::Unknown, Lag::Large(id(7))),
-        (Lag::Small, Lag::Small),
-    ] {
+    for (before, after) in [(Lag::Unknown, Lag::Large(id(7))), (Lag::Small, Lag::Small)] {
         let mut bench = standing(before, &window());
         bench.ask(append(7, 8, 7));
         assert_eq!(bench.acknowledged(), None);

@@ -22,9 +22,9 @@ use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
 
 use self::by_store::ByStore;
+pub use self::commit_delay::CanDelayCommit;
 pub use self::horizon::Horizon;
 pub use self::hush::Hush;
-pub use self::commit_delay::CanDelayCommit;
 pub use self::paused::PausedFollowers;
 pub use self::peer::PeerReplica;
 use super::metrics::Sent;

@@ -112,7 +112,9 @@ impl PeerReplica {
 
     /// The peer on the fast lane, at its present address.
     fn peer(&mut self) -> Result<&Peer, Failure> {
-        let address = self.group.shared
+        let address = self
+            .group
+            .shared
             .resolve
             .address(self.store)
             .ok_or(Failure::NoAddress(self.store))?;
@@ -283,7 +285,6 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         let answer: TransferAnswer = self.ask(how, sent, message, option.soft_ttl()).await?;
         Ok(convert::from_transfer_answer(&request, answer))
     }
-
 }
 
 impl Future for AppendCall {

@@ -27,8 +27,8 @@ use crate::net::{
 use crate::proto::raft::{Append, Heartbeats, SnapshotHeader, SnapshotMessage};
 use crate::proto::{self, method};
 use crate::raft::network::{
-    Groups, Horizon, Inbound, Leader, Outbound, PeerReplica, RaftTimings, Resolve, SnapshotLimits,
-    Staging, is_raft,
+    Groups, Horizon, Inbound, Leader, Outbound, PeerReplica, RaftTimings, Resolve, SnapshotLimits, Staging,
+    is_raft,
 };
 use crate::raft::types::{Command, Node, Raft, TypeConfig};
 

@@ -8,7 +8,6 @@ use std::ops::RangeBounds;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
 use futures::{Stream, TryStreamExt};
@@ -16,7 +15,6 @@ use openraft::storage::{EntryResponder, IOFlushed, LogState, RaftLogStorage, Raf
 use openraft::{OptionalSend, RaftLogReader, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 
-use crate::clock;
 use crate::raft::types::{
     Answer, Entry, LogId, Payload, Snapshot, SnapshotData, SnapshotMeta, Spool, StoredMembership, TypeConfig,
     Vote,

@@ -5,5 +5,5 @@ mod cluster;
 mod memory;
 mod replication;
 mod snapshots;
-mod voting;
 mod upstream;
+mod voting;

@@ -3,13 +3,13 @@
 
 use openraft::ChangeMembers;
 use openraft::network::{RPCOption, RaftNetworkV2};
+use openraft::type_config::TypeConfigExt;
 
 use super::cluster::{Cluster, PATIENCE, metrics, patient, replica, same, until, write};
 use super::voting::{candidacy, orphan};
-use crate::clock;
 use crate::ids::StoreId;
 use crate::raft::network::RaftTimings;
-use crate::raft::types::Node;
+use crate::raft::types::{Node, TypeConfig};
 
 /// Leases and ReadIndex count from the time at which an acknowledged request was sent. An old
 /// response must not be credited to a newer request that ends at the same entry.
@@ -26,9 +26,12 @@ async fn an_acknowledgement_is_credited_to_the_earliest_matching_append() {
     let (mut to_fast, mut to_slow) = (fast.intercept_appends(), slow.intercept_appends());
     let commit_without_slow = async {
         let entry = to_slow.recv().await.expect("the entry");
-        let after_entry = clock::now();
+        let after_entry = TypeConfig::now();
         fast.deliver(to_fast.recv().await.expect("the entry"));
-        let commit = to_slow.recv().await.expect("an empty append with the new commit index");
+        let commit = to_slow
+            .recv()
+            .await
+            .expect("an empty append with the new commit index");
         (entry, after_entry, commit)
     };
     let (_, (entry, after_entry, _commit)) = tokio::join!(write(&leader, 1, 1, 8), commit_without_slow);
@@ -38,7 +41,7 @@ async fn an_acknowledgement_is_credited_to_the_earliest_matching_append() {
     let matched = || metrics(&leader).replication.expect("leads")[&replica(1, 3)];
     until("the entry is acknowledged", || matched() == last).await;
     let credited = metrics(&leader).heartbeat.expect("leads")[&replica(1, 3)];
-    let credited = credited.expect("acknowledged").into_inner().into_inner();
+    let credited = credited.expect("acknowledged").into_inner();
     assert!(credited <= after_entry, "the follower never saw the later append");
     cluster.stop().await;
 }
@@ -68,7 +71,10 @@ async fn a_superseded_stream_ends_and_the_follower_gets_a_snapshot() {
     }
     leader.add_learner(id, node, false).await.expect("added again");
     let machine = learner.machine(1);
-    until("the learner has caught up", || same(&machine.commands(), &commands)).await;
+    until("the learner has caught up", || {
+        same(&machine.commands(), &commands)
+    })
+    .await;
     assert!(machine.installed() > 0);
     cluster.stop().await;
 }
@@ -96,13 +102,20 @@ async fn randomized_timeouts_resolve_a_split_vote() {
     cluster.world.isolate(3);
     for candidate in &candidates {
         candidate.trigger().elect(false).await.expect("campaigns");
-        until("it has voted for itself", || metrics(candidate).current_term > term).await;
+        until("it has voted for itself", || {
+            metrics(candidate).current_term > term
+        })
+        .await;
     }
     cluster.world.heal();
     for candidate in &candidates {
         candidate.runtime_config().elect(true);
     }
-    let elected = || candidates.iter().any(|candidate| metrics(candidate).state.is_leader());
+    let elected = || {
+        candidates
+            .iter()
+            .any(|candidate| metrics(candidate).state.is_leader())
+    };
     until("one of them is elected", elected).await;
     cluster.stop().await;
 }

@@ -85,7 +85,7 @@ pub(super) async fn orphan(cluster: &Cluster, range: u64, timings: &RaftTimings)
     // To have voted for somebody who is never heard of again ends a lease.
     let request = VoteRequest {
         vote: Vote::new(term, replica(range, 1)),
-        leadership_transfer: true,
+        leadership_transfer_from: Some(Vote::new_committed(term - 1, replica(range, 1))),
         ..candidacy(term, 1)
     };
     for store in [2, 3] {
@@ -111,7 +111,7 @@ async fn who_may_not_vote_is_unreachable_for_candidates() {
     abstains(true);
     // With the leader's consent, so that no lease stands in the way.
     let by_transfer = VoteRequest {
-        leadership_transfer: true,
+        leadership_transfer_from: Some(Vote::new_committed(term, replica(1, 1))),
         ..candidacy(term + 1, 3)
     };
     for pre in [true, false] {
