@@ -17,7 +17,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use holdfast_common::proto;
 use holdfast_common::proto::raft as wire;
-use holdfast_common::raft::types::{LogId, Membership, Node, SnapshotMeta, Spool, StoredMembership};
+use holdfast_common::raft::types::{
+    LogId, Membership, Node, SnapshotMeta, Spool, StoredMembership, checked_membership,
+};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -111,7 +113,7 @@ impl Image {
         let membership = if configs.is_empty() {
             Membership::default()
         } else {
-            Membership::new(configs, nodes).map_err(|error| error.to_string())?
+            checked_membership(configs, nodes).map_err(|error| error.to_string())?
         };
         Ok(SnapshotMeta {
             last_log_id: self.applied.map(from_wire),

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_common::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::key::Span;
-use holdfast_common::raft::types::{LogId, Membership, Node, StoredMembership};
+use holdfast_common::raft::types::{LogId, Membership, Node, StoredMembership, checked_membership};
 use holdfast_common::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::revision::Revision;
 
@@ -305,7 +305,7 @@ pub fn membership_of(replicas: &[Replica]) -> Membership {
         .map(|replica| (replica.id, Node { store: replica.store }))
         .collect();
     // Refused only when a voter is missing from the nodes or there is no voter.
-    Membership::new(vec![voters], nodes).unwrap_or_default()
+    checked_membership(vec![voters], nodes).unwrap_or_default()
 }
 
 fn put_log_id(row: &mut BytesMut, log_id: Option<&LogId>) {
@@ -384,7 +384,7 @@ fn read_membership(reader: &mut Reader) -> Result<StoredMembership, Damage> {
     if configs.is_empty() && nodes.is_empty() {
         return Ok(StoredMembership::new(log_id, Membership::default()));
     }
-    let membership = Membership::new(configs, nodes).map_err(|error| reader.damage(error.to_string()))?;
+    let membership = checked_membership(configs, nodes).map_err(|error| reader.damage(error.to_string()))?;
     Ok(StoredMembership::new(log_id, membership))
 }
 

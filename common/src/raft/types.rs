@@ -3,6 +3,7 @@
 //! A command is opaque bytes here: the state machine that owns it gives it meaning. So it is encoded once, by its proposer, and copied as it
 //! is into the log and to every follower. Answers never leave the process.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use openraft::RaftTypeConfig;
+use openraft::errors::NodeNotFound;
 use openraft::impls::{BoxedErrorSource, InlineBatch, TokioRuntime};
 use openraft::raft::responder::Responder;
 use openraft::vote::RaftLeaderId;
@@ -79,6 +81,32 @@ pub type Entry = openraft::Entry<CommittedLeaderId, Payload>;
 pub type Membership = openraft::Membership<ReplicaId, Node>;
 /// A membership and the entry that made it.
 pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
+
+/// A decoded membership that no group can have.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidMembership {
+    /// A set of voters is empty, so it has no quorum.
+    #[error("a set of voters is empty")]
+    EmptyVoters,
+    /// A voter is not among the nodes.
+    #[error(transparent)]
+    UnknownVoter(#[from] NodeNotFound<ReplicaId>),
+}
+
+/// Builds a membership from untrusted input. `configs` has the sets of voters; it is empty for an
+/// uninitialized group. `nodes` has all voters and learners.
+///
+/// # Errors
+/// A set of voters is empty, which [`Membership::new`] does not check, or a voter has no node.
+pub fn checked_membership(
+    configs: Vec<BTreeSet<ReplicaId>>,
+    nodes: BTreeMap<ReplicaId, Node>,
+) -> Result<Membership, InvalidMembership> {
+    if configs.iter().any(BTreeSet::is_empty) {
+        return Err(InvalidMembership::EmptyVoters);
+    }
+    Ok(Membership::new(configs, nodes)?)
+}
 
 impl RaftTypeConfig for TypeConfig {
     type D = Command;

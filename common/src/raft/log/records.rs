@@ -15,7 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{BufMut, Bytes};
 
 use crate::ids::{ReplicaId, StoreId};
-use crate::raft::types::{Command, CommittedLeaderId, Entry, LogId, Membership, Node, Payload, Vote};
+use crate::raft::types::{
+    Command, CommittedLeaderId, Entry, LogId, Membership, Node, Payload, Vote, checked_membership,
+};
 
 const VERSION: u8 = 1;
 
@@ -209,7 +211,7 @@ fn decode_membership(mut fields: Fields<'_>) -> Result<Membership, Malformed> {
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }
-    Membership::new(configs, nodes).map_err(|_| Malformed("a membership without a quorum"))
+    checked_membership(configs, nodes).map_err(|_| Malformed("a membership without a quorum"))
 }
 
 /// The fields of a record that are still to be read.

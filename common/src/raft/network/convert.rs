@@ -11,7 +11,7 @@ use crate::proto::raft as wire;
 use crate::proto::raft::Route;
 use crate::raft::types::{
     Command, CommittedLeaderId, Entry, LogId, Membership, Node, Payload, SnapshotMeta, StoredMembership,
-    TypeConfig, Vote,
+    TypeConfig, Vote, checked_membership,
 };
 
 /// Most sets of voters: the old and the new one.
@@ -289,7 +289,7 @@ pub(super) fn from_membership(membership: wire::Membership) -> Result<Membership
         .members
         .into_iter()
         .map(|(replica, store)| (replica, Node { store }));
-    Membership::new(configs, members.collect::<BTreeMap<_, _>>()).map_err(|_| Implausible::Membership)
+    checked_membership(configs, members.collect::<BTreeMap<_, _>>()).map_err(|_| Implausible::Membership)
 }
 
 /// What a snapshot is, for the wire; `content` is its length and checksum.

@@ -139,10 +139,10 @@ async fn who_waits_for_its_turn_does_not_hold_the_log_beyond_the_horizon() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_probe_that_is_contradicted_has_the_search_take_turns_and_a_new_leaders_first_append_does_not() {
-    for (before, after) in [(Lag::Unknown, Lag::Large(id(7))), (Lag::Small, Lag::Small)] {
-        let mut bench = standing(before, &window());
-        bench.ask(append(7, 8, 7));
+async fn a_conflict_enters_the_window_only_if_the_follower_lags_far() {
+    for (commit, after) in [(9 * FULL, Lag::Large(id(7))), (7, Lag::Small)] {
+        let mut bench = bench();
+        bench.ask(append(7, 8, commit));
         assert_eq!(bench.acknowledged(), None);
         bench.script.answer(0, Ok(Appended::Conflict(None)));
         assert!(matches!(bench.pipeline.next().await, Some(Ok(Err(_)))));

@@ -58,9 +58,13 @@ async fn a_superseded_stream_ends_and_the_follower_gets_a_snapshot() {
 
     // More than a stream keeps in flight, so it still has entries to read when they are purged.
     let mut stalled = learner.intercept_appends();
-    let commands = write(&leader, 0, 12, 1 << 20).await;
+    let mut commands = Vec::new();
+    for number in 0..100 {
+        commands.extend(write(&leader, number, 1, 8).await);
+    }
     let removal = ChangeMembers::RemoveNodes([id].into());
     leader.change_membership(removal, false).await.expect("removed");
+    commands.extend(write(&leader, 100, 1, 8).await);
     let last = metrics(&leader).last_applied;
     leader.trigger().snapshot().await.expect("triggered");
     until("the log is purged", || metrics(&leader).purged >= last).await;
