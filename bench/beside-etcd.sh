@@ -3,6 +3,7 @@
 # `bench/beside-etcd.sh HOLDFAST COMPARE [DIRECTORY [TABLE…]]` leaves results in the directory, those of each table in one of its own. The tables:
 # `router`, the cases that have goals, over HTTP; `stores`, the same by a router inside the load generator; and `more`, other workloads, larger values and an
 # open loop, over HTTP. Without any, all. `just beside-etcd` builds both programs first.
+# That recipe uses the `dist` Cargo profile. Each result file records the profile that was measured.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 

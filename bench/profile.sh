@@ -2,6 +2,7 @@
 # Where the time goes: a local cluster under load while perf samples the whole machine, then by role, and by function for the
 # roles that took most. `bench/profile.sh HOLDFAST [workload [clients [ranges]]]`; `just profile` builds HOLDFAST first. Needs root and
 # Debian's packages linux-perf and python3. What was sampled stays in target/profile for `perf report`.
+# `just profile` uses the `dist` Cargo profile.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # What TLS and tokens cost: the same load, in turn, on a cluster without either and on one with both, and the medians' ratio.
 # usage: secured.sh PATH-TO-HOLDFAST [ROUNDS [SECONDS]]
+# For representative results, pass a binary built with the `dist` Cargo profile (`just dist`).
 set -euo pipefail
 holdfast=$(realpath "${1:?usage: secured.sh PATH-TO-HOLDFAST [ROUNDS [SECONDS]]}")
 rounds=${2:-5} seconds=${3:-5} clients=64 ranges=8

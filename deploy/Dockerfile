@@ -1,5 +1,6 @@
 # syntax=docker/dockerfile:1
 # One image for every role: `docker build -f deploy/Dockerfile -t holdfast .` at the root.
+# The binary is built with the `dist` Cargo profile (fat LTO, one codegen unit).
 # The console's built files are committed, so no Node is needed.
 
 FROM rust:1.95-slim-bookworm AS build
@@ -10,12 +11,12 @@ ARG HOLDFAST_COMMIT=unknown
 # Dependencies are downloaded and compiled once: both caches outlive a change of the sources.
 RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
     --mount=type=cache,target=/src/target,sharing=locked \
-    cargo build --release --locked --package holdfast-cli \
-    && install -m 0755 target/release/holdfast /usr/local/bin/holdfast
+    cargo build --profile dist --locked --package holdfast-cli \
+    && install -m 0755 target/dist/holdfast /usr/local/bin/holdfast
 
 FROM debian:bookworm-slim
 LABEL org.opencontainers.image.title="holdfast" \
-      org.opencontainers.image.description="A sharded, strongly consistent key-value store" \
+      org.opencontainers.image.description="A sharded, strongly consistent key-value store (built with the dist profile)" \
       org.opencontainers.image.licenses="Apache-2.0"
 # A number, not a name, so that Kubernetes can see that it is not root. Volumes take over the owner of this folder.
 RUN groupadd --gid 10001 holdfast \

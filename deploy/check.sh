@@ -26,7 +26,7 @@ fi
 export PATH=$tools/bin:$PATH
 
 tell "scripts"
-shellcheck bench/*.sh deploy/*.sh deploy/pgo/rustc deploy/pgo/*.sh fuzz/*.sh deploy/image/* deploy/kubernetes/holdfast deploy/kubernetes/make-secrets .ci/run
+shellcheck bench/*.sh deploy/*.sh fuzz/*.sh deploy/image/* deploy/kubernetes/holdfast deploy/kubernetes/make-secrets .ci/run
 bash deploy/rehearse.sh
 
 tell "the image's recipe"
