@@ -26,9 +26,9 @@ function everything(count) {
     operators: 0, last_heartbeat_age_ms: 200, drain: null,
   }));
   const cluster = {
-    id: '42', health: 'ok', leader: 'placement-1', members: [{ id: 1, name: 'placement-1', role: 'leader', rpc: 'a:1', http: 'a:2' }],
+    id: '42', health: 'ok', leader: 'placement-1', members: [{ id: 1, name: 'placement-1', role: 'leader', answers: true, rpc: 'a:1', http: 'a:2' }],
     counts: { stores: STORES, ranges: count, replicas: 3 * count, operators: 0 }, stores: { up: STORES }, ranges: { ok: count },
-    under_replicated_ranges: 0, unknown_spans: 0, replication_factor: 3, settled: true,
+    under_replicated_ranges: 0, unknown_spans: 0, divergent_ranges: [], replication_factor: 3, settled: true,
   };
   return { about: { version: '0', has_launcher: false, routers: [] }, cluster, stores, config: { replication_factor: 3 } };
 }

@@ -7,8 +7,8 @@ export interface Member {
   id: number;
   name: string;
   role: 'leader' | 'follower' | 'learner' | 'joining' | 'leaving';
-  /** Whether it answers the leading member; earlier versions don't tell. */
-  answers?: boolean;
+  /** Whether it answers the leading member. */
+  answers: boolean;
   rpc: string;
   http: string;
 }
@@ -23,7 +23,7 @@ export interface Cluster {
   ranges: Partial<Record<RangeState, number>>;
   under_replicated_ranges: number;
   unknown_spans: number;
-  divergent_ranges?: Divergence[];
+  divergent_ranges: Divergence[];
   replication_factor: number;
   settled: boolean;
 }

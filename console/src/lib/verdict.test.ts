@@ -4,7 +4,7 @@ import { verdict } from './verdict.ts';
 
 const cluster = (more: Partial<Cluster> = {}): Cluster => ({
   id: '1', health: 'ok', leader: 'p1', members: [], counts: { stores: 3, ranges: 1, replicas: 3, operators: 0 }, stores: { up: 3 },
-  ranges: { ok: 1 }, under_replicated_ranges: 0, unknown_spans: 0, replication_factor: 3, settled: true, ...more,
+  ranges: { ok: 1 }, under_replicated_ranges: 0, unknown_spans: 0, divergent_ranges: [], replication_factor: 3, settled: true, ...more,
 });
 const store = (id: number, more: Partial<Store> = {}): Store => ({
   id, name: `store-${id}`, state: 'up', labels: {}, rpc: '', http: '', capacity: { total: 100, used: 1, available: 60 }, ranges: 1, leaders: 0,

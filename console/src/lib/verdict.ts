@@ -57,7 +57,7 @@ export function verdict(cluster: Cluster, stores: Store[], ranges: Range[], oper
 }
 
 function divergenceFindings(cluster: Cluster): Finding[] {
-  return (cluster.divergent_ranges ?? []).map((found) => {
+  return cluster.divergent_ranges.map((found) => {
     const suspects = found.replicas.filter((replica) => replica.suspect).map((replica) => replica.store_id);
     const so =
       suspects.length === 0
@@ -136,8 +136,8 @@ function diskFindings(stores: Store[]): Finding[] {
 }
 
 function memberFindings(cluster: Cluster): Finding[] {
-  const silent = cluster.members.filter((member) => member.answers === false);
-  const joining = cluster.members.filter((member) => member.answers !== false && (member.role === 'joining' || member.role === 'learner'));
+  const silent = cluster.members.filter((member) => !member.answers);
+  const joining = cluster.members.filter((member) => member.answers && (member.role === 'joining' || member.role === 'learner'));
   return [
     ...silent.map((member) => ({
       grade: 'warn' as const,

@@ -107,8 +107,8 @@
 
   <section class="panel p-4">
     {#if problem && !map}
-      <p class="font-semibold">{problem.status === 501 || problem.status === 404 ? 'This version keeps no heat map.' : problem.title}</p>
-      <p class="text-ink-2">{problem.status === 501 || problem.status === 404 ? 'The traffic of each range as it is now is on the page of ranges: let its strip be as wide as the traffic is.' : problem.detail} <a class="link" href="/ranges">To the ranges</a></p>
+      <p class="font-semibold">{problem.title}</p>
+      <p class="text-ink-2">{problem.detail} <a class="link" href="/ranges">To the ranges</a></p>
     {:else if !map}
       <p class="text-ink-3">Asking …</p>
     {:else if map.times.length === 0 || map.buckets.length === 0}

@@ -51,8 +51,6 @@
           <p class="px-4 py-3 text-ink-3">It gives no description: {service.error}</p>
         {:else if service.described === null}
           <p class="px-4 py-3 text-ink-3">Asking …</p>
-        {:else if service.described.length === 0}
-          <p class="px-4 py-3 text-ink-3">Its description is empty in this version.</p>
         {/if}
         <ul class="divide-y divide-line">
           {#each (service.described ?? []).filter(matches) as operation (operation.method + operation.path)}

@@ -147,9 +147,9 @@
             {#each live.cluster?.members ?? [] as member (member.id)}
               <tr>
                 <td class="font-medium">{member.name}</td>
-                <td><State state={member.answers === false ? 'silent' : member.role} /></td>
+                <td><State state={member.answers ? member.role : 'silent'} /></td>
                 <td class="mono text-ink-3">{member.http}</td>
-                <td class="text-right">{#if member.role === 'follower' && member.answers !== false}<button class="button small" {...session.admin} onclick={() => leadPlacement(member.name)}>Let it lead</button>{/if}</td>
+                <td class="text-right">{#if member.role === 'follower' && member.answers}<button class="button small" {...session.admin} onclick={() => leadPlacement(member.name)}>Let it lead</button>{/if}</td>
               </tr>
             {/each}
           </tbody>
