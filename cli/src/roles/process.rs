@@ -9,7 +9,6 @@ use serde::de::DeserializeOwned;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use super::scheduling::Scheduling;
 use super::{ProcessArgs, settings};
 use crate::exit::{Exit, Failure, Outcome};
 
@@ -78,12 +77,10 @@ where
     let format = settings::take::<LogFormat>(&mut settings, "log_format")?.unwrap_or_default();
     let count = settings::take::<usize>(&mut settings, "threads")?;
     let count = count.unwrap_or_else(|| threads.default_count());
-    let scheduling = settings::take::<Scheduling>(&mut settings, "scheduling")?.unwrap_or_default();
     let insecure = settings.get("insecure").and_then(toml::Value::as_bool) == Some(true);
     let config = settings::parse(settings)?;
     telemetry::init_logs(format).map_err(anyhow::Error::from)?;
     raise_descriptor_limit();
-    scheduling.take_effect();
     let metrics = Metrics::install(role).map_err(anyhow::Error::from)?;
     telemetry::tell_insecure(insecure);
     threads.runtime(count)?.block_on(async {

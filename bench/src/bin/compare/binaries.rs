@@ -27,7 +27,17 @@ pub(crate) fn holdfast(told: Option<&Path>) -> anyhow::Result<PathBuf> {
     match told {
         Some(path) => existing(path),
         None => existing(&env::current_exe()?.with_file_name("holdfast"))
-            .context("build it with `cargo build --profile fast -p holdfast-cli`, or --holdfast PATH"),
+            .context("build it with `cargo build --profile dist -p holdfast-cli`, or --holdfast PATH"),
+    }
+}
+
+/// The Cargo profile that `program` was built with, inferred from Cargo's output directory.
+pub(crate) fn profile(program: &Path) -> &str {
+    let directory = program.parent().and_then(Path::file_name);
+    match directory.and_then(|name| name.to_str()) {
+        Some("debug") => "dev",
+        Some(name @ ("release" | "dist")) => name,
+        _ => "unknown",
     }
 }
 
@@ -50,4 +60,17 @@ fn etcd_of_wheel() -> Option<PathBuf> {
 
 fn on_path(name: &str) -> Option<PathBuf> {
     env::split_paths(&env::var_os("PATH")?).find_map(|directory| existing(&directory.join(name)).ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_profile_is_inferred_from_the_output_directory() {
+        assert_eq!(profile(Path::new("/src/target/dist/holdfast")), "dist");
+        assert_eq!(profile(Path::new("target/release/holdfast")), "release");
+        assert_eq!(profile(Path::new("target/debug/holdfast")), "dev");
+        assert_eq!(profile(Path::new("/usr/bin/holdfast")), "unknown");
+    }
 }

@@ -126,6 +126,9 @@ struct Args {
     /// What the file says was measured [default: the commit that the sources in this directory are at]
     #[arg(long, value_name = "NAME")]
     build: Option<String>,
+    /// Cargo profile that Holdfast was built with [default: inferred from the program's directory]
+    #[arg(long, value_name = "NAME")]
+    profile: Option<String>,
 }
 
 /// What can be done instead of measuring.
@@ -162,7 +165,8 @@ fn run(args: &Args) -> anyhow::Result<()> {
 
 fn compare(args: &Args, cases: &[Workload], fleet: &Fleet) -> anyhow::Result<()> {
     let host = Host::describe(fleet.scratch())?;
-    println!("{host}");
+    let build = args.describe_build();
+    println!("{build}: {host}");
     let contenders = start(args, fleet)?;
     for contender in &contenders {
         let loaded = load(
@@ -197,7 +201,7 @@ fn compare(args: &Args, cases: &[Workload], fleet: &Fleet) -> anyhow::Result<()>
     if let Some(file) = &args.json {
         let results = Results {
             date: time::OffsetDateTime::now_utc().date().to_string(),
-            build: args.build.clone().unwrap_or_else(results::commit_here),
+            build,
             host,
             ranges: args.ranges,
             baseline_ranges: args.baseline_ranges,
@@ -262,6 +266,15 @@ async fn start_holdfast(
 }
 
 impl Args {
+    /// The commit and Cargo profile of the measured binary, such as `0fef4f8 (dist profile)`.
+    fn describe_build(&self) -> String {
+        let commit = self.build.clone().unwrap_or_else(results::commit_here);
+        // A run with `--systems etcd` needs no Holdfast binary, so a missing one is no error here.
+        let program = binaries::holdfast(self.holdfast.as_deref()).unwrap_or_default();
+        let profile = self.profile.as_deref().unwrap_or(binaries::profile(&program));
+        format!("{commit} ({profile} profile)")
+    }
+
     /// Those asked for, or Holdfast and what it is to be compared with.
     fn systems(&self) -> Vec<System> {
         match (&self.systems[..], &self.baseline) {

@@ -15,7 +15,7 @@ pub(crate) const USUAL_VALUE_BYTES: usize = 128;
 pub(crate) struct Results {
     /// The day, `2026-12-20`, in universal time.
     pub(crate) date: String,
-    /// The build that was measured.
+    /// The commit and Cargo profile of the measured binary.
     pub(crate) build: String,
     pub(crate) host: Host,
     /// Ranges that Holdfast's keys were in.
