@@ -32,7 +32,6 @@ mod cut;
 mod directory;
 pub mod embedded;
 mod explain;
-mod floor_map;
 mod gate;
 mod http;
 mod map_feed;

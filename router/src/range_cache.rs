@@ -12,23 +12,19 @@
 //!
 //! For the same reason nothing is ever taken out: what holds the keys of a range that is no more is newer, and covers it.
 
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use holdfast_common::ids::{RangeId, StoreId};
 use holdfast_common::key::Span;
 use holdfast_common::proto::kv::Target;
 use holdfast_common::range::Descriptor;
 
-use crate::floor_map::{FloorMap, Head};
-
 /// Where requests for the keys of [`Route::span`] go.
-///
-/// What a request needs comes first, copied from the rest: it shares one line of a processor's cache with the count of the route's owners.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[repr(C)]
 pub struct Route {
-    target: Target,
-    end: Head,
     /// The store that leads it, if known. Always one that holds a replica.
     pub leader: Option<StoreId>,
     /// The range, as last heard of.
@@ -40,11 +36,6 @@ pub struct Route {
 impl Route {
     pub(crate) fn new(span: Span, descriptor: Arc<Descriptor>, leader: Option<StoreId>) -> Self {
         Self {
-            target: Target {
-                range: descriptor.id,
-                bounds: descriptor.epoch.bounds,
-            },
-            end: Head::of(span.end()),
             leader,
             descriptor,
             span,
@@ -53,11 +44,10 @@ impl Route {
 
     /// What a request names to have its epoch checked.
     pub fn target(&self) -> Target {
-        self.target
-    }
-
-    fn ends_behind(&self, key: &[u8]) -> bool {
-        Head::of(key) < self.end || self.span.end().is_empty() || key < &self.span.end()[..]
+        Target {
+            range: self.descriptor.id,
+            bounds: self.descriptor.epoch.bounds,
+        }
     }
 }
 
@@ -67,41 +57,41 @@ impl Route {
 /// descriptor's span, and name as leader only a store with a replica.
 #[derive(Clone, Debug, Default)]
 pub struct RangeCache {
-    routes: FloorMap<Arc<Route>>,
+    routes: BTreeMap<Bytes, Arc<Route>>,
 }
 
 impl RangeCache {
     /// The route for `key`.
     pub fn lookup(&self, key: &[u8]) -> Option<&Arc<Route>> {
-        self.routes
-            .at_or_before(key)
-            .filter(|route| route.ends_behind(key))
+        let (_, route) = self
+            .routes
+            .range::<[u8], _>((Unbounded, Included(key)))
+            .next_back()?;
+        route.span.contains(key).then_some(route)
     }
 
     /// The route for the keys just before `end`, which is exclusive and empty for the end of the key space: where a
     /// reverse scan begins.
     pub fn lookup_before(&self, end: &[u8]) -> Option<&Arc<Route>> {
-        let route = match end {
-            [] => self.routes.values().last()?,
-            _ => self.routes.split_at(end).0.last()?,
-        };
+        let bound = if end.is_empty() { Unbounded } else { Excluded(end) };
+        let (_, route) = self.routes.range::<[u8], _>((Unbounded, bound)).next_back()?;
         let reaches = route.span.end().is_empty() || (!end.is_empty() && &route.span.end()[..] >= end);
         reaches.then_some(route)
     }
 
     /// Number of routes.
     pub fn len(&self) -> usize {
-        self.routes.values().len()
+        self.routes.len()
     }
 
     /// All routes, in the order of their keys.
     pub fn routes(&self) -> impl Iterator<Item = &Route> {
-        self.routes.values().iter().map(|route| &**route)
+        self.routes.values().map(|route| &**route)
     }
 
     /// Whether nothing is known at all.
     pub fn is_empty(&self) -> bool {
-        self.routes.values().is_empty()
+        self.routes.is_empty()
     }
 
     /// Takes in a description of a range, and its leader if the teller knows it. Returns whether anything changed.
@@ -165,9 +155,8 @@ impl RangeCache {
     #[cfg(test)]
     pub fn validate(&self) {
         let mut last: Option<&Route> = None;
-        for route in self.routes.values() {
-            assert_eq!(self.routes.at_or_before(route.span.start()), Some(route));
-            assert_eq!(self.routes.split_at(route.span.start()).1.first(), Some(route));
+        for (start, route) in &self.routes {
+            assert_eq!(start, route.span.start());
             assert!(
                 route.descriptor.span.covers(&route.span),
                 "a route lies within its range"
@@ -192,9 +181,9 @@ impl RangeCache {
         let first = self
             .lookup(span.start())
             .map_or(span.start(), |route| route.span.start());
-        let (_, from_there) = self.routes.split_at(first);
-        from_there
-            .iter()
+        self.routes
+            .range::<Bytes, _>(first..)
+            .map(|(_, route)| route)
             .take_while(|route| span.end().is_empty() || route.span.start() < span.end())
             .cloned()
             .collect()
@@ -249,7 +238,7 @@ impl RangeCache {
 
     fn put(&mut self, route: Route) {
         let start = route.span.start().clone();
-        self.routes.insert(&start, Arc::new(route));
+        self.routes.insert(start, Arc::new(route));
     }
 
     /// Joins the neighbouring pieces of one description into one route, so that a range has one leader.

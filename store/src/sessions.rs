@@ -15,7 +15,6 @@
 
 mod entries;
 mod format;
-mod ordered;
 
 use std::collections::BTreeMap;
 
@@ -27,7 +26,6 @@ use crate::damage::Damage;
 use entries::Entries;
 use format::{decode_row, encode_row};
 pub(crate) use format::{floors_len, outcome_code, outcome_of, put_floors, read_floors};
-use ordered::Ordered;
 
 /// Most outcomes remembered for a range.
 pub const MAX_OUTCOMES: usize = 16_384;
@@ -39,7 +37,7 @@ pub const SESSION_IDLE_MS: u64 = 60 * 60 * 1000;
 /// See the module.
 #[derive(Clone, Debug, Default)]
 pub struct Sessions {
-    sessions: Ordered<SessionId, Session>,
+    sessions: BTreeMap<SessionId, Session>,
     entries: Entries,
 }
 
@@ -52,7 +50,7 @@ struct Session {
     /// When it last wrote, milliseconds, by the range's revisions.
     used_ms: u64,
     /// By sequence number.
-    outcomes: Ordered<u64, Remembered>,
+    outcomes: BTreeMap<u64, Remembered>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -95,7 +93,7 @@ impl PartialEq for Sessions {
 impl Sessions {
     /// Whether a write of this session makes the range forget others whole: there is no room for one more.
     pub fn are_full_for(&self, session: SessionId) -> bool {
-        session.is_some() && self.sessions.len() >= MAX_SESSIONS && !self.sessions.contains(session)
+        session.is_some() && self.sessions.len() >= MAX_SESSIONS && !self.sessions.contains_key(&session)
     }
 
     /// Decides about a write of the entry at `index`. `forgotten` receives the entries that have no live outcome left.
@@ -119,11 +117,12 @@ impl Sessions {
         }
         let session = self
             .sessions
-            .get_or_insert_with(write.session, || Session::new(index, now_ms));
+            .entry(write.session)
+            .or_insert_with(|| Session::new(index, now_ms));
         session.used_ms = session.used_ms.max(now_ms);
         let floor = write.finished_below.min(write.sequence);
         session.finish_below(floor, &mut self.entries, forgotten);
-        match session.outcomes.get(write.sequence) {
+        match session.outcomes.get(&write.sequence) {
             Some(remembered) => Admission::Repeated(remembered.outcome.clone()),
             None if write.sequence < session.floor => Admission::Retired,
             None => Admission::New,
@@ -138,7 +137,7 @@ impl Sessions {
         outcome: WriteOutcome,
         forgotten: &mut Vec<u64>,
     ) {
-        let Some(session) = self.sessions.get_mut(write.session) else {
+        let Some(session) = self.sessions.get_mut(&write.session) else {
             return;
         };
         session
@@ -152,7 +151,7 @@ impl Sessions {
     pub fn row(&self, index: u64) -> Option<Bytes> {
         let writes = self.entries.writes(index)?;
         let outcomes = writes.iter().filter_map(|(id, sequence)| {
-            let remembered = self.sessions.get(*id)?.outcomes.get(*sequence)?;
+            let remembered = self.sessions.get(id)?.outcomes.get(sequence)?;
             (remembered.index == index).then(|| (*id, *sequence, remembered.outcome.clone()))
         });
         Some(encode_row(writes.len(), outcomes))
@@ -162,7 +161,7 @@ impl Sessions {
     pub fn whole_row(&self) -> Option<Bytes> {
         let all = self.sessions.iter().flat_map(|(id, session)| {
             let outcomes = session.outcomes.iter();
-            outcomes.map(move |(sequence, remembered)| (id, sequence, remembered.outcome.clone()))
+            outcomes.map(move |(sequence, remembered)| (*id, *sequence, remembered.outcome.clone()))
         });
         let live = self.entries.live();
         (live > 0).then(|| encode_row(live, all))
@@ -171,9 +170,9 @@ impl Sessions {
     /// The same sessions and outcomes, as if the entry at `index` had made them all.
     pub fn reborn(&self, index: u64) -> Self {
         let (mut sessions, mut entries) = (self.sessions.clone(), Entries::default());
-        for (id, session) in sessions.iter_mut() {
+        for (&id, session) in &mut sessions {
             session.since = session.since.min(index);
-            for (sequence, remembered) in session.outcomes.iter_mut() {
+            for (&sequence, remembered) in &mut session.outcomes {
                 remembered.index = index;
                 entries.add(index, id, sequence);
             }
@@ -190,20 +189,18 @@ impl Sessions {
     /// inherited from a common parent. `forgotten` receives the entries that have no live outcome left. True if sessions had to be
     /// forgotten whole.
     pub fn absorb(&mut self, other: &Self, index: u64, forgotten: &mut Vec<u64>) -> bool {
-        for (id, theirs) in other.sessions.iter() {
-            let ours = self.sessions.get_or_insert_with(id, || Session::new(index, 0));
+        for (&id, theirs) in &other.sessions {
+            let ours = self.sessions.entry(id).or_insert_with(|| Session::new(index, 0));
             ours.used_ms = ours.used_ms.max(theirs.used_ms);
             ours.finish_below(theirs.floor, &mut self.entries, forgotten);
-            let mut new = Vec::new();
-            for (sequence, remembered) in theirs.outcomes.iter() {
-                if sequence < ours.floor || ours.outcomes.contains(sequence) {
+            for (&sequence, remembered) in &theirs.outcomes {
+                if sequence < ours.floor || ours.outcomes.contains_key(&sequence) {
                     continue;
                 }
                 let outcome = remembered.outcome.clone();
-                new.push((sequence, Remembered { index, outcome }));
+                ours.outcomes.insert(sequence, Remembered { index, outcome });
                 self.entries.add(index, id, sequence);
             }
-            ours.outcomes.append(new);
         }
         let are_too_many = self.sessions.len() > MAX_SESSIONS;
         while self.sessions.len() > MAX_SESSIONS && self.forget_idlest(forgotten) {}
@@ -214,7 +211,7 @@ impl Sessions {
     /// The sessions for the range's row, ordered by id.
     pub fn floors(&self) -> impl ExactSizeIterator<Item = Floor> + '_ {
         self.sessions.iter().map(|(id, session)| Floor {
-            session: id,
+            session: *id,
             floor: session.floor,
             since: session.since,
             used_ms: session.used_ms,
@@ -248,14 +245,14 @@ impl Sessions {
 
     fn load_row(&mut self, index: u64, row: Bytes) -> Result<(), Damage> {
         for (id, sequence, outcome) in decode_row(row)? {
-            let Some(session) = self.sessions.get_mut(id) else {
+            let Some(session) = self.sessions.get_mut(&id) else {
                 continue;
             };
             if sequence < session.floor || index < session.since {
                 continue;
             }
             let remembered = Remembered { index, outcome };
-            match session.outcomes.get(sequence) {
+            match session.outcomes.get(&sequence) {
                 None => {}
                 // An entry of very many sessions forgot this one, and then had the same write of it again: its row names that twice.
                 Some(known) if *known == remembered => continue,
@@ -279,10 +276,10 @@ impl Sessions {
             return false;
         }
         for (id, sequence) in writes.clone() {
-            let Some(session) = self.sessions.get_mut(id) else {
+            let Some(session) = self.sessions.get_mut(&id) else {
                 continue;
             };
-            let remembered = session.outcomes.get(sequence);
+            let remembered = session.outcomes.get(&sequence);
             if remembered.is_some_and(|remembered| remembered.index == oldest) {
                 session.finish_below(sequence + 1, &mut self.entries, forgotten);
             }
@@ -296,7 +293,7 @@ impl Sessions {
             .sessions
             .iter()
             .filter(|(_, session)| session.used_ms.saturating_add(SESSION_IDLE_MS) <= now_ms);
-        let leaving: Vec<SessionId> = idle.map(|(id, _)| id).collect();
+        let leaving: Vec<SessionId> = idle.map(|(id, _)| *id).collect();
         if leaving.is_empty() {
             self.forget_idlest(forgotten);
         }
@@ -308,7 +305,7 @@ impl Sessions {
     /// Forgets the session that has been idle longest.
     fn forget_idlest(&mut self, forgotten: &mut Vec<u64>) -> bool {
         let sessions = self.sessions.iter();
-        let Some((id, _)) = sessions.min_by_key(|(id, session)| (session.used_ms, *id)) else {
+        let Some((&id, _)) = sessions.min_by_key(|(id, session)| (session.used_ms, **id)) else {
             return false;
         };
         self.forget_session(id, forgotten);
@@ -316,7 +313,7 @@ impl Sessions {
     }
 
     fn forget_session(&mut self, id: SessionId, forgotten: &mut Vec<u64>) {
-        if let Some(mut session) = self.sessions.remove(id) {
+        if let Some(mut session) = self.sessions.remove(&id) {
             session.finish_below(u64::MAX, &mut self.entries, forgotten);
         }
     }
@@ -324,8 +321,8 @@ impl Sessions {
     /// What holds of every table.
     pub fn validate(&self) -> Result<(), String> {
         let mut live: BTreeMap<u64, usize> = BTreeMap::new();
-        for (id, session) in self.sessions.iter() {
-            for (sequence, remembered) in session.outcomes.iter() {
+        for (id, session) in &self.sessions {
+            for (&sequence, remembered) in &session.outcomes {
                 if sequence < session.floor || remembered.index < session.since {
                     return Err(format!(
                         "session {id}: outcome {sequence} should have been forgotten"
@@ -349,7 +346,7 @@ impl Session {
             floor: 0,
             since,
             used_ms,
-            outcomes: Ordered::default(),
+            outcomes: BTreeMap::new(),
         }
     }
 
@@ -359,8 +356,10 @@ impl Session {
             return;
         }
         self.floor = floor;
-        while let Some(first) = self.outcomes.pop_first_if(|sequence, _| sequence < floor) {
-            entries.release(first.index, forgotten);
+        while let Some(first) = self.outcomes.first_entry()
+            && *first.key() < floor
+        {
+            entries.release(first.remove().index, forgotten);
         }
     }
 }

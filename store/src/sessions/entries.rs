@@ -1,9 +1,9 @@
 //! Which entries have live outcomes: each has a row on disk, which goes with the last of them.
 
+use std::collections::BTreeMap;
+
 use holdfast_common::ids::SessionId;
 use smallvec::SmallVec;
-
-use super::ordered::Ordered;
 
 /// The names of an entry's writes, in the order of its row; may name some whose outcomes are forgotten.
 pub(super) type Writes = SmallVec<[(SessionId, u64); 2]>;
@@ -11,9 +11,8 @@ pub(super) type Writes = SmallVec<[(SessionId, u64); 2]>;
 /// How many outcomes are live, by the entries that made them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Entries {
-    /// By index. The first has live outcomes. Some of the others may have none any more: one session that does not get on may keep thousands
-    /// before them, and to close each gap at once would move those with every write.
-    by_index: Ordered<u64, Entry>,
+    /// Every entry in the map has at least one live outcome.
+    by_index: BTreeMap<u64, Entry>,
     live: usize,
 }
 
@@ -31,25 +30,23 @@ impl Entries {
 
     /// The entries with live outcomes by index, and how many each has.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, usize)> {
-        let all = self.by_index.iter().map(|(index, entry)| (index, entry.live));
-        all.filter(|(_, live)| *live > 0)
+        self.by_index.iter().map(|(index, entry)| (*index, entry.live))
     }
 
     /// The first entry with live outcomes.
     pub(super) fn oldest(&self) -> Option<(u64, &Writes)> {
-        let (index, entry) = self.by_index.iter().next()?;
-        Some((index, &entry.writes))
+        let (index, entry) = self.by_index.first_key_value()?;
+        Some((*index, &entry.writes))
     }
 
     /// The writes of the entry at `index`, if it has live outcomes.
     pub(super) fn writes(&self, index: u64) -> Option<&Writes> {
-        let entry = self.by_index.get(index)?;
-        (entry.live > 0).then_some(&entry.writes)
+        self.by_index.get(&index).map(|entry| &entry.writes)
     }
 
     /// The entry at `index` has the outcome of one more write.
     pub(super) fn add(&mut self, index: u64, session: SessionId, sequence: u64) {
-        let entry = self.by_index.get_or_insert_with(index, Entry::default);
+        let entry = self.by_index.entry(index).or_default();
         entry.live += 1;
         entry.writes.push((session, sequence));
         self.live += 1;
@@ -57,20 +54,14 @@ impl Entries {
 
     /// An outcome of the entry at `index` is forgotten. `forgotten` receives the entry if that was its last one.
     pub(super) fn release(&mut self, index: u64, forgotten: &mut Vec<u64>) {
-        let Some(entry) = self.by_index.get_mut(index) else {
+        let Some(entry) = self.by_index.get_mut(&index) else {
             return;
         };
         entry.live -= 1;
         self.live -= 1;
-        if entry.live > 0 {
-            return;
-        }
-        entry.writes = Writes::new();
-        forgotten.push(index);
-        while self.by_index.pop_first_if(|_, first| first.live == 0).is_some() {}
-        // More than half of them have none.
-        if self.by_index.len() > 2 * self.live {
-            self.by_index.retain(|entry| entry.live > 0);
+        if entry.live == 0 {
+            self.by_index.remove(&index);
+            forgotten.push(index);
         }
     }
 }
@@ -89,7 +80,6 @@ mod tests {
         for index in 10..10_000 {
             entries.add(index, other, index);
             entries.release(index, &mut forgotten);
-            assert!(entries.by_index.len() <= 21, "{}", entries.by_index.len());
         }
         assert!(forgotten.into_iter().eq(10u64..10_000));
         assert!(entries.iter().eq((0..10).map(|index| (index, 1))));

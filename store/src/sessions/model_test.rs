@@ -1,5 +1,5 @@
-//! Stores of earlier builds keep what they remember in ordered maps, and may have replicas of the same range: both have to remember the same,
-//! and to forget it in the same order.
+//! Checks [`Sessions`] against a reference model. The table is replicated state, so the outcomes it
+//! keeps and the order in which it evicts them must be deterministic.
 
 use std::sync::LazyLock;
 
@@ -10,7 +10,7 @@ use super::*;
 /// The session and the number of a write.
 type Name = (SessionId, u64);
 
-/// The table as those builds have it, told as simply as possible.
+/// The simplest implementation of the session table.
 #[derive(Clone, Default)]
 struct Model {
     sessions: BTreeMap<SessionId, Floor>,
