@@ -70,6 +70,18 @@ pub fn size(dir: &Path) -> io::Result<u64> {
     Ok(total)
 }
 
+/// Reads only the `format` field of an `IDENTITY` file, so that a process can report an unsupported
+/// version even if the other fields have changed. Returns `None` if the field cannot be read.
+pub fn format_version(identity: &[u8]) -> Option<u32> {
+    #[derive(serde::Deserialize)]
+    struct Header {
+        format: u32,
+    }
+    serde_json::from_slice::<Header>(identity)
+        .ok()
+        .map(|header| header.format)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

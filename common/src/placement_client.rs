@@ -176,7 +176,7 @@ impl PlacementClient {
         .boxed()
     }
 
-    /// Asks a member who the others are. One that does not answer, or is of a release that does not know the question, changes nothing.
+    /// Asks a member who the others are. One that does not answer changes nothing.
     async fn meet(&self, asked: &str) {
         let (question, deadline) = (proto::encode(&()), clock::now() + ATTEMPT);
         let client = &self.0.client;

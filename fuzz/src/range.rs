@@ -118,7 +118,7 @@ impl Rows {
             .into_iter()
             .map(Ok::<_, Damage>);
         let decisions = self.within(&keys::decisions(&row.span)).into_iter().map(Ok);
-        let mark = row.given_up.unwrap_or_default();
+        let mark = row.given_up;
         let transactions = Transactions::rebuild(mark, locks, decisions).ok()?;
         Some(row.into_state(RANGE, STORE, sessions, tokens, transactions))
     }

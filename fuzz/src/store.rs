@@ -70,7 +70,6 @@ fn transactions(lock: Option<(Bytes, Bytes)>, decision: Option<(Bytes, Bytes)>) 
         Transactions::rebuild(Mark::default(), lock.map(Ok::<_, Damage>), decision.map(Ok))
     {
         assert_ne!(transactions, Transactions::default());
-        assert!(transactions.mark().is_some());
     }
 }
 

@@ -59,11 +59,6 @@ impl Access {
         }
     }
 
-    /// Whether nothing was ever decided.
-    pub fn is_untouched(&self) -> bool {
-        *self == Self::default()
-    }
-
     /// Adds a credential under an id of its own, which it returns; the same command again changes nothing.
     ///
     /// # Errors
@@ -203,7 +198,7 @@ mod tests {
             ..credential("admin", Right::Admin)
         };
         assert_eq!(access.grant(&passing), Err(Refusal::LastAdmin));
-        assert!(access.is_untouched());
+        assert_eq!(access, Access::default());
         assert_eq!(access.grant(&credential("admin", Right::Admin)), Ok(1));
         assert!(access.rules.required);
         assert_eq!(access.grant(&reader), Ok(2));

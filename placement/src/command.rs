@@ -116,8 +116,6 @@ pub enum Command {
     Adopt(ClusterId, MemberId, Member),
     /// Keeps places for placement members that are to come, under these numbers.
     Invite(Vec<(MemberId, Member)>),
-    /// As `Start`, but what has to run to its end does not count for the limit: see [`State::starting`].
-    StartBeside(Intent, u64),
 }
 
 /// The answer to a command.
@@ -194,13 +192,8 @@ impl State {
                 self.observe(seen, changes);
                 Outcome::Done
             }
-            Command::Start { intent, now_ms } | Command::StartBeside(intent, now_ms) => {
-                let running = if matches!(command, Command::StartBeside(..)) {
-                    self.operators.limited_len()
-                } else {
-                    self.operators.running_len()
-                };
-                let started = self.start(intent, *now_ms, running);
+            Command::Start { intent, now_ms } => {
+                let started = self.start(intent, *now_ms);
                 // Who was refused waits for a change, and must not be woken by the refusal.
                 changes.plans |= started.is_ok();
                 Outcome::Started(started)
@@ -422,7 +415,7 @@ impl State {
         let intent = first::intent(range, on, "the cluster has its first store".to_owned());
         changes.plans = true;
         // It can't be refused: there is no operator yet.
-        let _ = self.start(&intent, now_ms, 0);
+        let _ = self.start(&intent, now_ms);
     }
 
     fn allocate(&mut self, count: u32) -> Result<IdBlock, Error> {
@@ -450,7 +443,8 @@ impl State {
         }
     }
 
-    fn start(&mut self, intent: &Intent, now_ms: u64, running: usize) -> Result<OperatorId, Refusal> {
+    fn start(&mut self, intent: &Intent, now_ms: u64) -> Result<OperatorId, Refusal> {
+        let running = self.operators.limited_len();
         let waits = !is_irrevocable(&intent.kind);
         if waits && running >= self.settings.max_operators as usize {
             return Err(Refusal::TooMany(running));

@@ -252,46 +252,17 @@ fn too_many_operators_are_refused() {
     assert_eq!(world.start(9, Kind::Split { at: None }), Err(Refusal::TooMany(1)));
 }
 
-/// Logs have such entries of older builds, which refused them: a member that took one now would mint other ids than the rest.
 #[test]
-fn what_has_to_run_to_its_end_counts_for_a_start_as_it_always_has() {
+fn irrevocable_operators_do_not_count_towards_the_limit() {
     let mut world = World::new(&["a"]);
     world.state.settings.max_operators = 1;
     let range = world.state.map.get(RangeId(1)).unwrap().clone();
-    let wanted = |kind| Intent {
-        range: RangeId(1),
-        kind,
-        source: "test".into(),
-        why: "the test wants it".into(),
-    };
-    let recover = wanted(recovery(&range));
-    let begun = world.state.starting(recover.clone(), 0);
-    assert_eq!(
-        begun,
-        Command::Start {
-            intent: recover.clone(),
-            now_ms: 0
-        }
-    );
-    assert!(matches!(world.apply(begun), Outcome::Started(Ok(_))));
-
-    let (before, intent) = (world.state.clone(), wanted(Kind::Split { at: None }));
-    let old = Command::Start {
-        intent: intent.clone(),
-        now_ms: 0,
-    };
-    assert_eq!(world.apply(old), Outcome::Started(Err(Refusal::TooMany(1))));
-    assert_eq!(world.state, before);
-    let new = world.state.starting(intent.clone(), 0);
-    assert_eq!(new, Command::StartBeside(intent, 0));
-    let Outcome::Started(Err(refusal)) = world.apply(new) else {
-        panic!("two operators on a range");
-    };
+    world.start(1, recovery(&range)).unwrap();
+    let refusal = world.start(1, Kind::Split { at: None }).unwrap_err();
     assert!(
         matches!(refusal, Refusal::RangeBusy(..)),
         "not for the limit: {refusal}"
     );
-    assert!(matches!(world.state.starting(recover, 0), Command::Start { .. }));
 }
 
 #[test]

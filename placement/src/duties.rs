@@ -349,8 +349,10 @@ async fn schedule(member: &Member, lead: &Lead) -> Result<Duration, Error> {
         verdict,
     } in weighed
     {
-        let shared = member.group.shared();
-        let command = verdict.map(|intent| shared.state().starting(intent, clock::wall_ms()));
+        let command = verdict.map(|intent| Command::Start {
+            intent,
+            now_ms: clock::wall_ms(),
+        });
         let verdict = match command {
             Ok(command) => match member.group.propose(&command).await? {
                 Outcome::Started(Ok(id)) => {

@@ -15,8 +15,9 @@ use holdfast_common::directory::{self, LOCK_FILE};
 use holdfast_common::ids::{ClusterId, MemberId};
 use serde::{Deserialize, Serialize};
 
-/// The layout of `IDENTITY` that this build writes and reads.
-const FORMAT: u32 = 1;
+/// The format version of the data directory, recorded in `IDENTITY`. Raise it when this build would
+/// misread any file that the previous format wrote.
+const FORMAT: u32 = 2;
 
 const IDENTITY_FILE: &str = "IDENTITY";
 const TEMPORARY_FILE: &str = "IDENTITY.new";
@@ -41,6 +42,18 @@ pub enum Error {
     /// There is data and nothing that says whose.
     #[error("{path} holds data but no IDENTITY: it is not a placement member's directory, or it was damaged", path = .0.display())]
     NoIdentity(PathBuf),
+    /// The directory has a format version that this build does not support.
+    #[error(
+        "{path} has data format version {found}, but this build supports only version {FORMAT}: run the \
+         build that wrote the directory, or start with an empty directory",
+        path = path.display()
+    )]
+    UnsupportedFormat {
+        /// The `IDENTITY` file.
+        path: PathBuf,
+        /// The version in the file.
+        found: u32,
+    },
     /// `IDENTITY` can't be read.
     #[error("{path}: {reason}; restore the file", path = path.display())]
     Unreadable {
@@ -244,13 +257,14 @@ fn read(dir: &Path) -> Result<Option<(Stored, u64)>, Error> {
     let inode = fs::metadata(&path)
         .map_err(|source| io_error(&path, source))?
         .ino();
+    // Check the version first, because another format may have other fields.
+    if let Some(found) = directory::format_version(&text).filter(|found| *found != FORMAT) {
+        return Err(Error::UnsupportedFormat { path, found });
+    }
     match serde_json::from_slice::<Stored>(&text) {
-        Ok(stored) if stored.format == FORMAT && stored.role == ROLE => Ok(Some((stored, inode))),
+        Ok(stored) if stored.role == ROLE => Ok(Some((stored, inode))),
         Ok(stored) => {
-            let reason = format!(
-                "{} of format {}, this build reads {ROLE} of format {FORMAT}",
-                stored.role, stored.format
-            );
+            let reason = format!("the role is {}, not {ROLE}", stored.role);
             Err(Error::Unreadable { path, reason })
         }
         Err(error) => Err(Error::Unreadable {
@@ -362,6 +376,20 @@ mod tests {
         assert!(matches!(claim(foreign.path()), Err(Error::NoIdentity(_))));
         fs::write(foreign.path().join(IDENTITY_FILE), "{}").unwrap();
         assert!(matches!(claim(foreign.path()), Err(Error::Unreadable { .. })));
+    }
+
+    #[test]
+    fn a_directory_of_another_format_version_is_rejected() {
+        for version in [FORMAT - 1, FORMAT + 1] {
+            let dir = tempfile::tempdir().unwrap();
+            let text = format!(r#"{{"format": {version}, "unknown_field": 1}}"#);
+            fs::write(dir.path().join(IDENTITY_FILE), text).unwrap();
+            let error = claim(dir.path()).unwrap_err();
+            assert!(
+                matches!(error, Error::UnsupportedFormat { found, .. } if found == version),
+                "{error}"
+            );
+        }
     }
 
     #[test]

@@ -24,13 +24,10 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::access::Access;
 use crate::state::State;
 
 const MAGIC: &[u8; 7] = b"HFPLACE";
-/// Without, and with, who may do what. The first is written for as long as nobody has said anything about that, so that
-/// members of the release before can read it.
-const FORMATS: [u8; 2] = [1, 2];
+const FORMAT: u8 = 2;
 const HEADER_BYTES: usize = 24;
 
 /// Largest body that is read: far more than a map of a million ranges takes.
@@ -123,15 +120,10 @@ impl Image {
 
     /// The whole file.
     pub fn encode(&self) -> Bytes {
-        let access = &self.state.access;
-        let (format, body) = if access.is_untouched() {
-            (FORMATS[0], proto::encode(self))
-        } else {
-            (FORMATS[1], proto::encode(&(self, access)))
-        };
+        let body = proto::encode(self);
         let mut file = Vec::with_capacity(HEADER_BYTES + body.len());
         file.extend_from_slice(MAGIC);
-        file.push(format);
+        file.push(FORMAT);
         file.extend_from_slice(&(body.len() as u64).to_le_bytes());
         file.extend_from_slice(&xxh3_64(&body).to_le_bytes());
         file.extend_from_slice(&body);
@@ -153,8 +145,10 @@ impl Image {
             .map_err(|_| damaged("it ends within its header"))?;
         let (magic, rest) = header.split_at(MAGIC.len());
         let (format, rest) = rest.split_at(1);
-        if magic != MAGIC || !FORMATS.contains(&format[0]) {
-            return Err(damaged(&format!("it is no snapshot of a format in {FORMATS:?}")));
+        if magic != MAGIC || format != [FORMAT] {
+            return Err(damaged(&format!(
+                "it is not a snapshot of format version {FORMAT}"
+            )));
         }
         let (length, checksum) = rest.split_at(8);
         let number = |bytes: &[u8]| {
@@ -174,13 +168,7 @@ impl Image {
         if body.len() as u64 != length || xxh3_64(&body) != checksum {
             return Err(damaged("its length or checksum is wrong"));
         }
-        let malformed = |error: proto::DecodeError| damaged(&error.to_string());
-        if format == [FORMATS[0]] {
-            return proto::decode(&body).map_err(malformed);
-        }
-        let (mut image, access): (Self, Access) = proto::decode(&body).map_err(malformed)?;
-        image.state.access = access;
-        Ok(image)
+        proto::decode(&body).map_err(|error| damaged(&error.to_string()))
     }
 }
 
@@ -331,7 +319,6 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let snapshots = Snapshots::open(dir.path()).unwrap();
         let mut image = image();
-        assert_eq!(image.encode()[MAGIC.len()], FORMATS[0]);
         let admin = Credential {
             id: 0,
             name: "admin".into(),
@@ -343,7 +330,6 @@ mod tests {
             limits: Limits::default(),
         };
         image.state.access.grant(&admin).unwrap();
-        assert_eq!(image.encode()[MAGIC.len()], FORMATS[1]);
         snapshots.save(&image).unwrap();
         assert_eq!(snapshots.load().unwrap().unwrap(), image);
     }

@@ -10,9 +10,7 @@ use holdfast_common::ids::{ClusterId, MemberId, ReplicaId, StoreId};
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
-use crate::command::Command;
-use crate::operator::recover::is_irrevocable;
-use crate::operator::{Intent, Operators};
+use crate::operator::Operators;
 use crate::range_map::{self, RangeMap};
 use crate::settings::Settings;
 
@@ -40,8 +38,7 @@ pub struct State {
     pub settings_version: u64,
     /// The next ids to mint.
     pub next: Counters,
-    /// Who may do what. On disk it stands beside the state: see [`Image`](crate::snapshot::Image).
-    #[serde(skip)]
+    /// Who may do what.
     pub access: Access,
 }
 
@@ -195,18 +192,6 @@ impl State {
             |store: &&Store| !matches!(store.intent, StoreIntent::Decommissioning | StoreIntent::Removed);
         self.asked_voters()
             .min(self.stores.values().filter(staying).count())
-    }
-
-    /// The command that starts an operator. `Start` counts all that are under way, and always has to: a member that applies it by another rule than
-    /// the others did, in an older build, mints other ids. Only where that would refuse what may begin is there one that older builds stop at.
-    pub fn starting(&self, intent: Intent, now_ms: u64) -> Command {
-        let most = self.settings.max_operators as usize;
-        let is_held_up = self.operators.running_len() >= most && self.operators.limited_len() < most;
-        if is_held_up && !is_irrevocable(&intent.kind) {
-            Command::StartBeside(intent, now_ms)
-        } else {
-            Command::Start { intent, now_ms }
-        }
     }
 
     /// Whether no operator that could still make this replica a member of its range is, or will be, under way. Ids are

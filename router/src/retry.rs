@@ -116,7 +116,7 @@ pub(crate) enum Failure {
     #[error("the transaction was carried out, but what it read has changed since")]
     ReadsLost,
     /// The store does not know the request, or something in it. Not applied.
-    #[error("a store of the range is of an earlier version, which can't do this yet")]
+    #[error("a store of the range does not support this request: check that it runs a compatible version")]
     Unsupported,
     /// The range does not remember what it is asked for.
     #[error("what has changed since then is not remembered any more")]
@@ -205,7 +205,6 @@ impl From<&net::Error> for Failure {
             net::Error::Remote { code, .. } => match code {
                 ErrorCode::Overloaded => Self::Congested,
                 ErrorCode::Expired => Self::NotSentInTime,
-                // It can't read what a store of this version can.
                 ErrorCode::BadRequest | ErrorCode::UnknownMethod => Self::Unsupported,
                 refusal if refusal.is_refusal() => Self::Unreachable,
                 _ => Self::Lost,

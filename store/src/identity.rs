@@ -20,8 +20,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::quarantine::{self, Found, Mark};
 
-/// The layout of `IDENTITY` that this build writes and reads.
-const FORMAT: u32 = 1;
+/// The format version of the data directory, recorded in `IDENTITY`. Raise it when this build would
+/// misread any file that the previous format wrote.
+const FORMAT: u32 = 2;
 
 const IDENTITY_FILE: &str = "IDENTITY";
 
@@ -45,13 +46,17 @@ pub enum Error {
         .0.display()
     )]
     NoIdentity(PathBuf),
-    /// `IDENTITY` can't be read.
-    #[error("{path}: {reason}; restore the file, or start with an empty directory to join as a new store", path = path.display())]
-    Unreadable {
-        /// The file.
+    /// The directory has a format version that this build does not support.
+    #[error(
+        "{path} has data format version {found}, but this build supports only version {FORMAT}: run the \
+         build that wrote the directory, or start with an empty directory",
+        path = path.display()
+    )]
+    UnsupportedFormat {
+        /// The `IDENTITY` file.
         path: PathBuf,
-        /// What is wrong with it.
-        reason: String,
+        /// The version in the file.
+        found: u32,
     },
     /// `IDENTITY` is not what was written.
     #[error(
@@ -137,8 +142,7 @@ struct Stored {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     inode: Option<u64>,
     /// Of all but the inode, which a person may remove.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    checksum: Option<u64>,
+    checksum: u64,
 }
 
 impl Stored {
@@ -194,7 +198,7 @@ impl DataDir {
                     cluster: None,
                     store: None,
                     inode: None,
-                    checksum: None,
+                    checksum: 0,
                 };
                 write(path, stored)?
             }
@@ -324,23 +328,19 @@ fn read(dir: &Path) -> Result<Option<(Stored, u64)>, Error> {
     let inode = fs::metadata(&path)
         .map_err(|source| io_error(&path, source))?
         .ino();
-    match serde_json::from_slice::<Stored>(&text) {
-        Ok(stored) if stored.checksum.is_some_and(|checksum| checksum != stored.sum()) => {
-            Err(Error::Damaged {
-                path,
-                reason: "its checksum does not match".to_owned(),
-            })
-        }
-        Ok(stored) if stored.format == FORMAT => Ok(Some((stored, inode))),
-        Ok(stored) => {
-            let reason = format!("format {}, this build reads {FORMAT}", stored.format);
-            Err(Error::Unreadable { path, reason })
-        }
-        Err(error) => Err(Error::Damaged {
-            path,
-            reason: error.to_string(),
-        }),
+    let damaged = |reason: String| Error::Damaged {
+        path: path.clone(),
+        reason,
+    };
+    // Check the version first, because another format may have other fields or another checksum.
+    if let Some(found) = directory::format_version(&text).filter(|found| *found != FORMAT) {
+        return Err(Error::UnsupportedFormat { path, found });
     }
+    let stored: Stored = serde_json::from_slice(&text).map_err(|error| damaged(error.to_string()))?;
+    if stored.checksum != stored.sum() {
+        return Err(damaged("its checksum does not match".to_owned()));
+    }
+    Ok(Some((stored, inode)))
 }
 
 fn check(dir: &Path, name: &str, (stored, inode): (Stored, u64)) -> Result<Stored, Error> {
@@ -365,7 +365,7 @@ fn write(dir: &Path, mut stored: Stored) -> Result<Stored, Error> {
     let replace = || -> io::Result<Stored> {
         let mut file = File::create(&temporary)?;
         stored.inode = Some(file.metadata()?.ino());
-        stored.checksum = Some(stored.sum());
+        stored.checksum = stored.sum();
         let mut text = serde_json::to_vec_pretty(&stored)?;
         text.push(b'\n');
         file.write_all(&text)?;

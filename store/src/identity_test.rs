@@ -77,15 +77,23 @@ fn a_damaged_identity_is_refused() {
     fs::write(dir.path().join(IDENTITY_FILE), "{\"format\": 1").unwrap();
     let damaged = DataDir::claim(dir.path(), "store-1").unwrap_err();
     assert!(damaged.is_damage() && damaged.mark().is_none(), "{damaged}");
-    fs::write(
-        dir.path().join(IDENTITY_FILE),
-        r#"{"format": 2, "name": "store-1", "directory": 1}"#,
-    )
-    .unwrap();
-    assert!(matches!(
-        DataDir::claim(dir.path(), "store-1"),
-        Err(Error::Unreadable { .. })
-    ));
+}
+
+#[test]
+fn a_directory_of_another_format_version_is_rejected_and_left_unchanged() {
+    for version in [FORMAT - 1, FORMAT + 1] {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(IDENTITY_FILE);
+        let text = format!(r#"{{"format": {version}, "name": "store-1", "unknown_field": 1}}"#);
+        fs::write(&path, &text).unwrap();
+        let error = DataDir::claim(dir.path(), "store-1").unwrap_err();
+        assert!(
+            matches!(error, Error::UnsupportedFormat { found, .. } if found == version),
+            "{error}"
+        );
+        assert!(!error.is_damage());
+        assert_eq!(fs::read_to_string(&path).unwrap(), text);
+    }
 }
 
 #[test]

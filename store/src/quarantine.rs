@@ -54,7 +54,6 @@ pub struct Mark {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<(ClusterId, StoreId)>,
     /// Random, minted with the directory.
-    #[serde(default)]
     pub directory: u64,
 }
 

@@ -168,7 +168,7 @@ async fn succeed(
     // Whoever watches may have been told of changes that went with the others: all that was told until now is forgotten. And they may have
     // given transactions up, which must not commit here: none does that began by now.
     let now = survivor.last_revision.max(Revision::at_millis(clock::wall_ms()));
-    let mark = survivor.given_up.unwrap_or_default();
+    let mark = survivor.given_up;
     let cut = beyond(&survivor.span, &span);
     let (size_cut, keys_cut) = held(engine, cut.clone()).await?;
     let successor = RangeRow {
@@ -180,10 +180,10 @@ async fn succeed(
         size_bytes: survivor.size_bytes.saturating_sub(size_cut),
         keys: survivor.keys.saturating_sub(keys_cut),
         last_revision: now,
-        given_up: Some(Mark {
+        given_up: Mark {
             floor: mark.floor.max(now),
             ..mark
-        }),
+        },
         ..survivor
     };
     let key = Bytes::copy_from_slice(&keys::range_row(range));

@@ -4,17 +4,14 @@
 //! Layout (integers little endian, `docs/disk-format.md`):
 //!
 //! ```text
-//! version u8 = 2 or 3 | replica u64 | applied: log id | last revision u64 | size u64 | keys u64
+//! version u8 = 3 | replica u64 | applied: log id | last revision u64 | size u64 | keys u64
 //! | bounds version u64 | start (u16 + bytes) | end (u16 + bytes)
 //! | membership's log id | configs u8 × (voters u16 × replica u64) | nodes u16 × (replica u64, store u64)
 //! | sessions u16 × (session u64, floor u64, since u64, used ms u64)
 //! | merge u8 (0 none, 1 frozen, 2 yielded), entry of the freeze u64
-//! | version 3: given up u64, committed u64
+//! | given up u64, committed u64
 //! log id: present u8 | term u64 | index u64
 //! ```
-//!
-//! Version 3 is written by a range that has had to do with a transaction over several ranges, or was brought back and may have had; version 2
-//! by all others: so a store of the last build reads what it understands, and stops at what it does not.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,17 +30,13 @@ use crate::state::{Identity, Merge, RangeState};
 use crate::tokens::Tokens;
 use crate::transactions::{Mark, Transactions};
 
-/// Of a range that knows nothing of transactions over several ranges.
-const PLAIN: u8 = 2;
 const VERSION: u8 = 3;
 const WHAT: &str = "range row";
 
 /// What a log id takes, bytes.
 const LOG_ID_BYTES: usize = 17;
 /// What takes the same in every row: all but the span, the membership and the sessions.
-const FIXED_BYTES: usize = 1 + 8 + LOG_ID_BYTES + 4 * 8 + 2 * 2 + 9;
-/// What version 3 has more than version 2.
-const MARK_BYTES: usize = 2 * 8;
+const FIXED_BYTES: usize = 1 + 8 + LOG_ID_BYTES + 4 * 8 + 2 * 2 + 9 + 2 * 8;
 
 /// Most configurations of a membership: the old and the new one.
 const MAX_CONFIGS: u8 = 2;
@@ -73,8 +66,8 @@ pub struct RangeRow {
     pub floors: Vec<Floor>,
     /// Whether the range is about to go into its left neighbour.
     pub merge: Merge,
-    /// Which transactions over several ranges don't commit here any more; none if the range has certainly never had to do with one.
-    pub given_up: Option<Mark>,
+    /// Which transactions over several ranges don't commit here any more.
+    pub given_up: Mark,
 }
 
 /// A membership with its part of the range's row: every entry writes that row, and hardly any changes the membership.
@@ -132,7 +125,7 @@ struct Fields<'a> {
     size_bytes: u64,
     keys: u64,
     merge: Merge,
-    given_up: Option<Mark>,
+    given_up: Mark,
 }
 
 impl Fields<'_> {
@@ -143,10 +136,9 @@ impl Fields<'_> {
             + start.len()
             + end.len()
             + self.membership.len()
-            + sessions::floors_len(floors.len())
-            + self.given_up.map_or(0, |_| MARK_BYTES);
+            + sessions::floors_len(floors.len());
         let mut row = BytesMut::with_capacity(length);
-        row.put_u8(if self.given_up.is_some() { VERSION } else { PLAIN });
+        row.put_u8(VERSION);
         row.put_u64_le(self.replica.0);
         put_log_id(&mut row, self.applied.as_ref());
         row.put_u64_le(self.last_revision.0);
@@ -158,10 +150,8 @@ impl Fields<'_> {
         row.put_slice(self.membership);
         sessions::put_floors(&mut row, floors);
         put_merge(&mut row, self.merge);
-        if let Some(Mark { floor, committed }) = self.given_up {
-            row.put_u64_le(floor.0);
-            row.put_u64_le(committed.0);
-        }
+        row.put_u64_le(self.given_up.floor.0);
+        row.put_u64_le(self.given_up.committed.0);
         debug_assert_eq!(row.len(), length);
         row.freeze()
     }
@@ -172,10 +162,8 @@ impl RangeRow {
     pub fn decode(row: Bytes) -> Result<Self, Damage> {
         let mut reader = Reader::new(row, WHAT);
         let version = reader.u8()?;
-        if !(PLAIN..=VERSION).contains(&version) {
-            return Err(reader.damage(format!(
-                "version {version}, this build reads {PLAIN} and {VERSION}"
-            )));
+        if version != VERSION {
+            return Err(reader.damage(format!("version {version}, this build reads {VERSION}")));
         }
         let (replica, applied) = (ReplicaId(reader.u64()?), read_log_id(&mut reader)?);
         let (last_revision, size_bytes, keys) = (Revision(reader.u64()?), reader.u64()?, reader.u64()?);
@@ -188,12 +176,9 @@ impl RangeRow {
         let membership = read_membership(&mut reader)?;
         let floors = sessions::read_floors(&mut reader)?;
         let merge = read_merge(&mut reader)?;
-        let given_up = match version {
-            PLAIN => None,
-            _ => Some(Mark {
-                floor: Revision(reader.u64()?),
-                committed: Revision(reader.u64()?),
-            }),
+        let given_up = Mark {
+            floor: Revision(reader.u64()?),
+            committed: Revision(reader.u64()?),
         };
         reader.end()?;
         Ok(Self {

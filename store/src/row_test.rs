@@ -39,7 +39,7 @@ fn row() -> RangeRow {
             used_ms: 4,
         }],
         merge: Merge::No,
-        given_up: None,
+        given_up: Mark::default(),
     }
 }
 
@@ -62,22 +62,14 @@ fn rows_read_back() {
     }
 }
 
-/// A store of the last build reads version 2 alone.
 #[test]
-fn only_who_knows_of_transactions_writes_the_newer_version() {
-    assert_eq!(row().encode()[0], 2);
-    // It has locks and has given up nothing, or has given up something.
-    for floor in [Revision::ZERO, Revision(98)] {
-        let committed = Revision(97);
-        let knows = RangeRow {
-            given_up: Some(Mark { floor, committed }),
-            ..row()
-        };
-        let written = knows.encode();
-        assert_eq!(written[0], 3);
-        assert!(RangeRow::decode(written.slice(..written.len() - 1)).is_err());
-        assert_eq!(RangeRow::decode(written), Ok(knows));
-    }
+fn the_transaction_mark_reads_back() {
+    let given_up = Mark {
+        floor: Revision(98),
+        committed: Revision(97),
+    };
+    let marked = RangeRow { given_up, ..row() };
+    assert_eq!(RangeRow::decode(marked.encode()), Ok(marked));
 }
 
 #[test]
@@ -100,9 +92,10 @@ fn a_cut_or_foreign_row_is_damage() {
         assert!(RangeRow::decode(whole.slice(..cut)).is_err(), "cut to {cut}");
     }
     assert!(RangeRow::decode([&whole[..], &[0]].concat().into()).is_err());
-    let mut newer = whole.to_vec();
-    newer[0] = VERSION + 1;
-    assert!(RangeRow::decode(newer.into()).is_err());
+    for version in [VERSION - 1, VERSION + 1] {
+        let other = [&[version], &whole[1..]].concat();
+        assert!(RangeRow::decode(other.into()).is_err());
+    }
 }
 
 #[test]

@@ -336,7 +336,7 @@ impl Service for StoreService {
     fn call(&self, request: Request, reply: Reply) {
         match request.method {
             method::KV_GET => self.get(&request, reply),
-            method::KV_WRITE | method::KV_LOCK => self.write(&request, reply),
+            method::KV_WRITE => self.write(&request, reply),
             method::KV_WRITE_ONCE => self.write_once(&request, reply),
             method::KV_SCAN => self.scan(&request, reply),
             raft if is_raft(raft) => self.raft.handle(request, reply),

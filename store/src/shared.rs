@@ -47,8 +47,6 @@ pub struct RangeView {
     pub is_locked: bool,
     /// Which, and who they are. A lock is here before anybody is told of it, and until what was written under it can be read.
     pub locks: Locks,
-    /// Whether it knows of transactions over several ranges: a store of the last build can't follow it then.
-    pub is_marked: bool,
     /// When the first of clients' names for writes may be forgotten, milliseconds since the Unix epoch; none if there are none.
     pub names_end_ms: Option<u64>,
 }
@@ -65,7 +63,6 @@ impl RangeView {
             merge: state.merge,
             is_locked: !state.transactions.locks().is_empty(),
             locks: state.transactions.locks().clone(),
-            is_marked: state.transactions.mark().is_some(),
             names_end_ms: state.tokens.first_end_ms(),
         }
     }
@@ -86,7 +83,6 @@ impl RangeView {
         self.size_bytes = state.size_bytes;
         self.keys = state.keys;
         self.merge = state.merge;
-        self.is_marked = state.transactions.mark().is_some();
         self.names_end_ms = state.tokens.first_end_ms();
         let locks = state.transactions.locks();
         if self.locks.is_same(locks) {

@@ -41,9 +41,7 @@ const MAX_DONE: usize = 256;
 /// What a token takes beside its bytes and those of its key.
 const OVERHEAD_BYTES: usize = 280;
 
-const ROW_VERSION: u8 = 1;
-/// Of a row that says below which number its client is done.
-const NUMBERED_ROW_VERSION: u8 = 2;
+const ROW_VERSION: u8 = 2;
 const WHAT: &str = "token row";
 
 /// See the module.
@@ -317,41 +315,27 @@ fn name(key: &[u8], token: &[u8]) -> Name {
 fn encode(remembered: &Remembered) -> Bytes {
     let (kind, revision) = outcome_code(&remembered.outcome);
     let mut row = BytesMut::with_capacity(50);
-    row.put_u8(if remembered.done > 0 {
-        NUMBERED_ROW_VERSION
-    } else {
-        ROW_VERSION
-    });
+    row.put_u8(ROW_VERSION);
     row.put_u128_le(remembered.fingerprint);
     row.put_u64_le(remembered.since_ms);
     row.put_u64_le(remembered.until_ms);
     row.put_u8(kind);
     row.put_u64_le(revision.0);
-    if remembered.done > 0 {
-        row.put_u64_le(remembered.done);
-    }
+    row.put_u64_le(remembered.done);
     row.freeze()
 }
 
 fn decode(row: Bytes) -> Result<Remembered, Damage> {
     let mut reader = Reader::new(row, WHAT);
     let version = reader.u8()?;
-    if !(ROW_VERSION..=NUMBERED_ROW_VERSION).contains(&version) {
-        let known = format!("{ROW_VERSION} to {NUMBERED_ROW_VERSION}");
-        return Err(reader.damage(format!("version {version}, this build reads {known}")));
+    if version != ROW_VERSION {
+        return Err(reader.damage(format!("version {version}, this build reads {ROW_VERSION}")));
     }
     let (low, high) = (reader.u64()?, reader.u64()?);
     let (since_ms, until_ms) = (reader.u64()?, reader.u64()?);
     let (kind, revision) = (reader.u8()?, holdfast_common::revision::Revision(reader.u64()?));
     let outcome = outcome_of(kind, revision).ok_or_else(|| reader.damage(format!("outcome {kind}")))?;
-    let done = if version == NUMBERED_ROW_VERSION {
-        reader.u64()?
-    } else {
-        0
-    };
-    if version == NUMBERED_ROW_VERSION && done == 0 {
-        return Err(reader.damage("done with nothing, and says so"));
-    }
+    let done = reader.u64()?;
     reader.end()?;
     Ok(Remembered {
         done,

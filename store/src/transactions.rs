@@ -264,10 +264,9 @@ impl Transactions {
         self.sizes = self.count();
     }
 
-    /// For the range's row; none while there is nothing at all to tell.
-    pub fn mark(&self) -> Option<Mark> {
-        let is_empty = self.locks.is_empty() && self.decisions.is_empty() && self.mark == Mark::default();
-        (!is_empty).then_some(self.mark)
+    /// The part of the transaction state that is stored in the range row.
+    pub fn mark(&self) -> Mark {
+        self.mark
     }
 
     /// Rebuilds the state from its rows and the mark in the range's. A row at a time: they are up to [`MAX_DECISION_BYTES`] together, of which

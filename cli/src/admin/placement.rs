@@ -182,8 +182,7 @@ fn row(member: &Value) -> Vec<String> {
     vec![
         cell(&member["name"]),
         cell(&member["role"]),
-        // Members of an earlier version don't tell.
-        if member["answers"] == false { "no" } else { "yes" }.to_owned(),
+        if member["answers"] == true { "yes" } else { "no" }.to_owned(),
         cell(&member["http"]),
         cell(&member["rpc"]),
     ]

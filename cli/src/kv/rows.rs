@@ -240,7 +240,7 @@ mod tests {
         format(FileFormat::Ndjson, row.clone(), &mut line);
         assert_eq!(line, b"{\"key\":\"k\",\"value\":\"v\",\"expires_ms\":1700}\n");
         assert_eq!(parse(FileFormat::Ndjson, &line), Ok(row));
-        // Of an earlier version; and as `GET /v1/kv` has it.
+        // A row without a TTL, as an export writes it and as `GET /v1/kv` returns it.
         for line in [
             r#"{"key":"k","value":"v"}"#,
             r#"{"key":"k","value":"v","revision":"7"}"#,

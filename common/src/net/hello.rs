@@ -14,12 +14,13 @@ use super::error::ErrorCode;
 use crate::ids::ClusterId;
 
 /// Oldest protocol this build speaks.
-pub const PROTOCOL_MIN: u16 = 1;
+pub const PROTOCOL_MIN: u16 = 3;
 
 /// Newest protocol this build speaks. Two neighbouring releases share at least one.
 ///
-/// 2: a store reads the entries and rows of transactions over several ranges. On a connection nothing differs.
-pub const PROTOCOL_MAX: u16 = 2;
+/// Raise it for a change that peers must know about, and enable that change only where
+/// [`Leases::all_support`](super::Leases::all_support) allows it.
+pub const PROTOCOL_MAX: u16 = 3;
 
 /// Largest body of a `Hello` or `Welcome`, in bytes: all a stranger may make this process hold.
 pub(super) const MAX_HELLO_BYTES: usize = 1024;
@@ -62,7 +63,7 @@ pub struct PeerInfo {
     pub node_id: u64,
     /// Its name for people, at most [`MAX_NAME_BYTES`]; longer ones are cut when sent.
     pub name: String,
-    /// For how long its replicas promise their leaders not to vote for others, milliseconds; 0 if it has none, or does not say.
+    /// For how long its replicas promise their leaders not to vote for others, milliseconds; 0 if it has none.
     pub lease_ms: u32,
     /// The protocol of the connection: the newest that both sides speak.
     pub protocol: u16,
@@ -112,7 +113,8 @@ impl PeerInfo {
         out.freeze()
     }
 
-    /// Reads the body of a `Hello` or `Welcome`. Earlier versions say nothing after the name; what follows the lease is left to later ones.
+    /// Reads the body of a `Hello` or `Welcome`. Ignores trailing bytes, so that a later protocol
+    /// can add fields.
     ///
     /// # Errors
     /// The hello is malformed, or there is no protocol that both sides speak.
@@ -133,7 +135,7 @@ impl PeerInfo {
         let name_len = usize::from(body.try_get_u8()?);
         let name = body.get(..name_len).ok_or(HelloError::Cut)?;
         let name = str::from_utf8(name).map_err(|_| HelloError::Name)?.to_owned();
-        let lease_ms = (&body[name_len..]).try_get_u32().unwrap_or(0);
+        let lease_ms = (&body[name_len..]).try_get_u32()?;
         Ok(Self {
             role,
             node_id,
@@ -259,12 +261,11 @@ mod tests {
     }
 
     #[test]
-    fn who_says_nothing_of_leases_is_understood() {
-        let body = PeerInfo::new(Role::Store, 1, "store-1")
-            .with_lease(Duration::MAX)
-            .encode();
-        let earlier = PeerInfo::decode(&body[..body.len() - 4], A, None).expect("a hello");
-        assert_eq!(earlier.lease_ms, 0);
+    fn a_truncated_hello_is_rejected() {
+        let body = PeerInfo::new(Role::Store, 1, "store-1").encode();
+        for len in 0..body.len() {
+            assert_eq!(PeerInfo::decode(&body[..len], A, None), Err(HelloError::Cut));
+        }
     }
 
     #[test]
@@ -274,6 +275,11 @@ mod tests {
         assert_eq!(
             PeerInfo::decode(&body, A, None),
             Err(HelloError::Protocol { oldest: 7, newest: 9 })
+        );
+        body[..4].copy_from_slice(&[0, 1, 0, 2]);
+        assert_eq!(
+            PeerInfo::decode(&body, A, None),
+            Err(HelloError::Protocol { oldest: 1, newest: 2 })
         );
         body[..4].copy_from_slice(&[0, 1, 0, 9]);
         assert_eq!(

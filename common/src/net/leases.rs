@@ -52,7 +52,7 @@ impl Leases {
             protocol: peer.protocol,
         });
         store.protocol = peer.protocol;
-        // Some versions do not say.
+        // Zero means that the peer has no replicas that grant leases, so it sets no limit.
         if peer.lease_ms > 0 {
             store.lease_ms = peer.lease_ms;
         }
@@ -67,9 +67,15 @@ impl Leases {
         Duration::from_millis(self.0.shortest_ms.load(Ordering::Acquire).into())
     }
 
-    /// The protocol of the last connection to this store; none if there never was one.
-    pub fn protocol(&self, store: u64) -> Option<u16> {
-        self.0.told.lock().get(&store).map(|store| store.protocol)
+    /// Returns whether `stores` support `protocol`, based on the last connection to each of them.
+    ///
+    /// This is the feature gate for rolling upgrades. A follower stops at a log entry that it
+    /// cannot decode, so a leader must check the stores of a range before it proposes a new kind of
+    /// entry. A store that was never reached does not count, because it may be down permanently.
+    pub fn all_support(&self, stores: impl IntoIterator<Item = u64>, protocol: u16) -> bool {
+        let told = self.0.told.lock();
+        let mut known = stores.into_iter().filter_map(|store| told.get(&store));
+        known.all(|store| store.protocol >= protocol)
     }
 }
 
@@ -92,18 +98,20 @@ mod tests {
     }
 
     #[test]
-    fn a_store_speaks_what_it_spoke_last() {
+    fn a_feature_is_enabled_once_every_known_store_supports_its_protocol() {
         let leases = Leases::default();
-        let speaks = |role, protocol| {
-            let mut peer = PeerInfo::new(role, 1, "one");
+        let connect = |role, id, protocol| {
+            let mut peer = PeerInfo::new(role, id, "peer");
             peer.protocol = protocol;
             leases.note(&peer);
-            leases.protocol(1)
+            // Store 3 is never reached.
+            leases.all_support([1, 2, 3], 8)
         };
-        assert_eq!(speaks(Role::Placement, 2), None);
-        assert_eq!(speaks(Role::Store, 1), Some(1));
-        assert_eq!(speaks(Role::Store, 2), Some(2));
-        assert_eq!(speaks(Role::Placement, 1), Some(2));
-        assert_eq!(leases.protocol(2), None);
+        assert!(connect(Role::Store, 1, 8));
+        assert!(connect(Role::Placement, 2, 7), "only stores count");
+        assert!(connect(Role::Store, 4, 7), "only the given stores count");
+        assert!(!connect(Role::Store, 2, 7));
+        assert!(connect(Role::Store, 2, 9), "upgraded");
+        assert!(!connect(Role::Store, 1, 7), "rolled back");
     }
 }

@@ -5,7 +5,7 @@ use futures::stream::{self, BoxStream, StreamExt};
 use super::{ATTEMPT, Next, Pace, PlacementClient};
 use crate::clock;
 use crate::net::{self, Lane};
-use crate::proto::access::{Rules, Told, WatchAccess};
+use crate::proto::access::{Told, WatchAccess};
 use crate::proto::placement::Error as Refusal;
 use crate::proto::{self, method};
 
@@ -18,10 +18,6 @@ struct Watch {
     /// The member that was asked last.
     asked: String,
     items: Option<net::ResponseStream>,
-    /// Whether anything was told.
-    told: bool,
-    /// The member does not know the question.
-    unsupported: bool,
     pace: Pace,
 }
 
@@ -33,8 +29,6 @@ impl PlacementClient {
             client: self.clone(),
             asked: String::new(),
             items: None,
-            told: false,
-            unsupported: false,
             pace: Pace::default(),
         };
         stream::unfold(
@@ -54,7 +48,6 @@ impl Watch {
                     Ok(Some(Ok(body))) => match proto::decode::<Result<Told, Refusal>>(&body) {
                         Ok(Ok(told)) => {
                             self.pace = Pace::default();
-                            self.told = true;
                             return told;
                         }
                         Ok(Err(refusal)) => Some(self.client.refused(&self.asked, refusal)),
@@ -65,10 +58,6 @@ impl Watch {
                     Err(_) => Some(self.client.failed(&self.asked, "it fell silent".to_owned())),
                 },
             };
-            if std::mem::take(&mut self.unsupported) {
-                self.told = true;
-                return Told::Rules(Rules::default());
-            }
             if let Some(next) = trouble {
                 self.items = None;
                 self.pause(next).await;
@@ -89,15 +78,6 @@ impl Watch {
         match opened.await {
             Ok(items) => {
                 self.items = Some(items);
-                None
-            }
-            // A member of a release without credentials: there are none, then, since it could not follow what they were
-            // written to.
-            Err(net::Error::Remote {
-                code: net::ErrorCode::UnknownMethod,
-                ..
-            }) if !self.told => {
-                self.unsupported = true;
                 None
             }
             Err(error) => Some(self.client.not_answered(&self.asked, error)),

@@ -24,7 +24,7 @@ pub struct Question {
     pub range: RangeId,
     /// The replica that is meant.
     pub replica: ReplicaId,
-    /// The check; 0 asks only whether the store knows checks at all.
+    /// The check.
     pub check: u64,
     /// The entry of the log that carries it.
     pub index: u64,

@@ -45,9 +45,6 @@ pub mod method {
     pub const KV_EXPLAIN_WRITE: u16 = 0x0106;
     /// [`super::feed::FeedRequest`] → a stream of `Result<feed::Told, feed::Refused>`.
     pub const KV_FEED: u16 = 0x0107;
-    /// [`super::kv::WriteRequest`] of a [`super::txn::TxnStep::Lock`] → `Result<WriteOutcome, kv::Error>`. Its own method, so that a store
-    /// without transactions over ranges says so.
-    pub const KV_LOCK: u16 = 0x0108;
     /// [`super::cut::Hold`] → `Result<cut::Held, cut::Refused>`.
     pub const CUT_HOLD: u16 = 0x0109;
     /// [`super::cut::Take`] → `Result<(), cut::Refused>`.
@@ -116,8 +113,7 @@ pub mod method {
     pub const STORE_SUM: u16 = 0x0408;
     /// [`super::check::Report`] → `()`, between stores: what came of a check.
     pub const STORE_COMPARED: u16 = 0x0409;
-    /// [`super::hibernation::Sleep`] → [`super::hibernation::SleepAnswer`], between stores. 0x0404 was this when every
-    /// message woke a follower; such a one must not sleep under a leader that works in its sleep.
+    /// [`super::hibernation::Sleep`] → [`super::hibernation::SleepAnswer`], between stores.
     pub const STORE_SLEEP: u16 = 0x040a;
     /// [`super::hibernation::AskSupport`] → [`super::hibernation::Supported`], between stores.
     pub const STORE_SUPPORT: u16 = 0x040b;

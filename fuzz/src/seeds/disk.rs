@@ -198,7 +198,7 @@ pub(super) fn range_row() -> RangeRow {
             used_ms: NOW.millis(),
         }],
         merge: Merge::No,
-        given_up: None,
+        given_up: Default::default(),
     }
 }
 
@@ -252,7 +252,8 @@ fn store_rows() -> Vec<Seed> {
     for intent in [&mut destroying, &mut recovering] {
         intent.extend(b"\x01\0a\x01\0n");
     }
-    let identity = br#"{"format":1,"name":"s1","directory":123,"cluster":8,"store":1,"inode":77}"#;
+    let identity =
+        br#"{"format":2,"name":"s1","directory":123,"cluster":8,"store":1,"inode":77,"checksum":9}"#;
     vec![
         seed("writes", store::COMMAND, &writes().encode()),
         seed("split", store::COMMAND, &split().encode()),
@@ -421,7 +422,7 @@ fn driver() -> Vec<Seed> {
         last_membership: StoredMembership::new(Some(LogId::new_term_index(2, 70)), membership()),
     };
     let file = Image::new(&meta, state).encode();
-    let sealed = Output::new(driver::IMAGE).byte(1).section(&file[24..]);
+    let sealed = Output::new(driver::IMAGE).byte(file[7]).section(&file[24..]);
     let beats = (1..4).fold(Output::new(driver::HEARTBEATS), |out, sequence| {
         out.byte(200).section(&proto::encode(&heartbeat(sequence)))
     });

@@ -120,7 +120,7 @@ fn rows() -> Vec<Seed> {
         committed: NOW.next(),
     };
     let marked = RangeRow {
-        given_up: Some(mark),
+        given_up: mark,
         ..range_row()
     };
     let (lock_key, decision_key) = (keys::lock(b"b\0c"), keys::decision(b"b\0c", TXN));

@@ -7,7 +7,7 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use holdfast_common::clock;
 use holdfast_common::ids::{RangeId, ReplicaId};
-use holdfast_common::net::{Error as NetError, ErrorCode, Lane};
+use holdfast_common::net::{Error as NetError, Lane};
 use holdfast_common::proto::check::{Check, Member, Report, Verdict};
 use holdfast_common::proto::placement::StepError;
 use holdfast_common::proto::{self, method};
@@ -55,9 +55,6 @@ pub(super) async fn range(
 
 fn not_answered(error: &NetError) -> Problem {
     match error {
-        NetError::Remote { code, .. } if *code == ErrorCode::UnknownMethod => {
-            Problem::unavailable("the store that leads the range runs a version without checks")
-        }
         error if error.certainly_not_delivered() => Problem::unavailable(error.to_string()),
         error => Problem::outcome_unknown(format!(
             "{error}; the check may go on, and what it finds will be in /v1/cluster"

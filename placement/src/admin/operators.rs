@@ -13,7 +13,7 @@ use super::page::Page;
 use super::problem::Problem;
 use super::query::{self, Query};
 use super::{Leading, json};
-use crate::command::Outcome;
+use crate::command::{Command, Outcome};
 use crate::duties;
 use crate::operator::recover::is_irrevocable;
 use crate::operator::{Intent, Kind, Operator, Refusal, Status};
@@ -111,8 +111,10 @@ pub(super) async fn start(
 pub(super) async fn begin(leading: &Leading, intent: Intent) -> Result<OperatorId, Problem> {
     let until = clock::now() + WAIT_FOR_SCHEDULERS;
     loop {
-        let shared = leading.member.group.shared();
-        let command = shared.state().starting(intent.clone(), clock::wall_ms());
+        let command = Command::Start {
+            intent: intent.clone(),
+            now_ms: clock::wall_ms(),
+        };
         let refusal = match leading.member.group.propose(&command).await? {
             Outcome::Started(Ok(id)) => return Ok(id),
             Outcome::Started(Err(refusal)) => refusal,

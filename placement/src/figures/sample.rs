@@ -274,7 +274,7 @@ mod tests {
         assert_eq!(
             sample["stages"]["apply"],
             Value::Null,
-            "not measured by this version"
+            "no store reports this stage"
         );
     }
 }

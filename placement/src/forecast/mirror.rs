@@ -70,7 +70,10 @@ impl Mirror {
 
     /// Starts an operator, unless it would be refused.
     pub(super) fn start(&mut self, intent: &Intent) -> Option<Operator> {
-        let command = self.state.starting(intent.clone(), self.now);
+        let command = Command::Start {
+            intent: intent.clone(),
+            now_ms: self.now,
+        };
         match self.apply(&command) {
             Outcome::Started(Ok(id)) => self.state.operators.get(id).cloned(),
             _ => None,

@@ -164,7 +164,10 @@ fn begin(driver: &mut Driver, world: &mut World) -> Vec<Kind> {
     let admitted: Vec<Intent> = weighed.filter_map(|weighed| weighed.verdict.ok()).collect();
     let kinds = admitted.iter().map(|intent| intent.kind.clone()).collect();
     for intent in admitted {
-        let command = world.state.starting(intent, world.now);
+        let command = Command::Start {
+            intent,
+            now_ms: world.now,
+        };
         let started = world.apply(command);
         assert!(matches!(started, Outcome::Started(Ok(_))), "{started:?}");
     }

@@ -83,17 +83,6 @@ impl Error {
                 | Failure::Lost
         )
     }
-
-    /// Whether a store is of a version without cuts.
-    fn is_lack(&self) -> bool {
-        matches!(
-            self,
-            Self::Failed {
-                failure: Failure::Unsupported,
-                ..
-            }
-        )
-    }
 }
 
 /// Stores that were asked for a cut. Dropped, they let go of it.
@@ -128,7 +117,7 @@ impl Cut {
     /// Takes one. The moment lies between the call and its end.
     ///
     /// # Errors
-    /// Why the last attempt came to nothing, when there was no time for another or a store is of a version without cuts.
+    /// Why the last attempt came to nothing, when there was no time for another.
     pub(crate) async fn take(sender: &Sender, deadline: Instant) -> Result<Self, Error> {
         let mut patience = FIRST_PATIENCE;
         loop {
@@ -138,7 +127,7 @@ impl Cut {
                 Err(error) => error,
             };
             let next = clock::now() + clock::jittered(patience);
-            if error.is_lack() || next >= deadline {
+            if next >= deadline {
                 return Err(error);
             }
             tracing::debug!(%error, "not all ranges stood still at one moment: again");
@@ -202,7 +191,7 @@ async fn hold(party: &Party, by: Instant) -> Result<Vec<Part<Host>>, Error> {
                 span,
                 holder: host.clone(),
             })),
-            Err(error) if failed.is_none() || error.is_lack() => failed = Some(error),
+            Err(error) if failed.is_none() => failed = Some(error),
             Err(_) => {}
         }
     }

@@ -44,7 +44,7 @@ pub(super) enum Fault {
     Ignore,
     /// It is answered with bytes that are no answer.
     Garble,
-    /// It can't be read, as by a store of an earlier version.
+    /// The store cannot decode the request.
     Misread,
 }
 
@@ -254,7 +254,7 @@ impl Service for Stored {
         let mut state = self.state.lock();
         state.requests += 1;
         state.arrived_by.insert((self.id, request.conn));
-        if request.method == method::KV_FEED && state.feeds.are_known {
+        if request.method == method::KV_FEED {
             return self.feed(&mut state.feeds, &request.body, reply);
         }
         let spared = state.serve_first > 0;
@@ -297,10 +297,7 @@ impl Stored {
     fn serve(&self, state: &mut State, method: u16, body: &[u8]) -> Option<Bytes> {
         Some(match method {
             method::KV_GET => proto::encode(&self.get(state, proto::decode(body).ok()?)),
-            method::KV_LOCK if state.transactions.are_unknown => return None,
-            method::KV_WRITE | method::KV_LOCK => {
-                proto::encode(&self.write(state, proto::decode(body).ok()?))
-            }
+            method::KV_WRITE => proto::encode(&self.write(state, proto::decode(body).ok()?)),
             method::KV_WRITE_ONCE => proto::encode(&self.write_once(state, proto::decode(body).ok()?)),
             method::KV_EXPLAIN_GET => proto::encode(&self.explain_get(state, proto::decode(body).ok()?)),
             method::KV_EXPLAIN_WRITE => proto::encode(&self.explain_write(state, proto::decode(body).ok()?)),

@@ -14,8 +14,6 @@ use super::cluster::{State, Stored};
 
 #[derive(Default)]
 pub(super) struct Cuts {
-    /// Stores are of a version that knows cuts.
-    pub are_known: bool,
     /// So many views are refused.
     pub refusals: usize,
     /// Once so many pages were read, the cut is gone.
@@ -36,11 +34,8 @@ pub(super) struct View {
 }
 
 impl Stored {
-    /// Answers what is asked of a cut; none if this store does not know the method.
+    /// Answers what is asked of a cut; none if the request is malformed.
     pub(super) fn cut(&self, state: &mut State, method: u16, body: &[u8]) -> Option<Bytes> {
-        if !state.cuts.are_known {
-            return None;
-        }
         Some(match method {
             method::CUT_HOLD => {
                 let Hold { cut } = proto::decode(body).ok()?;

@@ -2,13 +2,14 @@
 
 use bytes::Bytes;
 use holdfast_common::net::{ErrorCode, Reply, Request, Server, ServerConfig, Service};
+use holdfast_common::proto::access::{Rules, Told};
 use holdfast_common::proto::placement::Error as Refusal;
 use holdfast_common::proto::{self, method};
 use parking_lot::Mutex;
 
 use super::*;
 
-/// A placement member: sends the map to whoever watches, and keeps the stream open.
+/// A placement member: sends the map or the access rules to a watcher, and keeps the stream open.
 struct Member {
     map: MapEvent,
     open: Mutex<Vec<net::StreamReply>>,
@@ -16,12 +17,12 @@ struct Member {
 
 impl Service for Member {
     fn call(&self, request: Request, reply: Reply) {
-        if request.method != method::PLACEMENT_WATCH_MAP {
-            // As a member of a release without credentials.
-            return reply.fail(ErrorCode::UnknownMethod, "not a method of this member");
-        }
+        let event = match request.method {
+            method::PLACEMENT_WATCH_MAP => proto::encode(&Ok::<_, Refusal>(&self.map)),
+            method::PLACEMENT_WATCH_ACCESS => proto::encode(&Ok::<_, Refusal>(Told::Rules(Rules::default()))),
+            _ => return reply.fail(ErrorCode::UnknownMethod, "not a method of this member"),
+        };
         let mut stream = reply.into_stream();
-        let event: Bytes = proto::encode(&Ok::<_, Refusal>(&self.map));
         stream.try_send(event).expect("room for the first event");
         self.open.lock().push(stream);
     }

@@ -20,7 +20,6 @@ const KEYS: [&str; 6] = ["a", "b", "m", "n", "y", "z"];
 /// Three ranges, each led by another store, with a few rows.
 async fn start_exporting() -> (Cluster, Running, Client) {
     let (cluster, router, client) = start_cut(&["f", "s"], Limits::default()).await;
-    cluster.state.lock().cuts.are_known = true;
     for key in KEYS {
         cluster.put(key.as_bytes(), b"old");
     }
@@ -182,13 +181,9 @@ async fn an_export_that_can_not_go_on_breaks_off() {
 }
 
 #[tokio::test]
-async fn who_could_not_serve_or_tell_a_whole_export_says_so() {
-    let (cluster, router, mut client) = start_exporting().await;
+async fn an_export_over_http_1_0_is_rejected() {
+    let (_cluster, router, _client) = start_exporting().await;
     let expected = (501, "not_implemented".to_owned());
-    cluster.state.lock().cuts.are_known = false;
-    let answer = client.get("/v1/export").await;
-    assert_eq!((answer.status, answer.problem()), expected);
-    cluster.state.lock().cuts.are_known = true;
     let mut former = router.client().await;
     former
         .write(b"GET /v1/export HTTP/1.0\r\nhost: router\r\n\r\n")

@@ -23,8 +23,6 @@ const SIGN_OF_LIFE: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
 pub(super) struct Feeds {
-    /// Stores are of a version that knows feeds.
-    pub are_known: bool,
     /// In the order of their revisions.
     changes: Vec<Change>,
     /// What changed in these spans, up to these revisions, is not remembered.
@@ -41,11 +39,6 @@ pub(super) struct Feeds {
 }
 
 impl Cluster {
-    /// Stores of a version that knows feeds.
-    pub(super) fn know_feeds(&self) {
-        self.state.lock().feeds.are_known = true;
-    }
-
     /// All of these keys come to this at once. The revision.
     pub(super) fn change(&self, keys: &[&[u8]], news: News) -> u64 {
         let mut state = self.state.lock();

@@ -22,8 +22,6 @@ pub(super) struct Transactions {
     pub floor: Revision,
     /// By whom keys were locked, in order.
     pub lockers: Vec<TxnId>,
-    /// Stores are of a version without.
-    pub are_unknown: bool,
 }
 
 impl Transactions {

@@ -308,7 +308,6 @@ async fn what_a_dead_router_has_left_is_finished() {
 #[tokio::test]
 async fn what_a_dead_router_has_left_is_finished_for_those_who_only_watch() {
     let (cluster, router, _client) = start_split().await;
-    cluster.know_feeds();
     let _watcher = Watcher::begin(&router, "prefix=z", "").await;
     leave_locked(&cluster, &["z"], true);
     until(&cluster, |state| state.transactions.left.is_empty()).await;
@@ -350,21 +349,16 @@ async fn a_split_that_the_commit_comes_upon_takes_one_more_lock() {
 }
 
 #[tokio::test]
-async fn stores_of_an_earlier_version_are_told_of_plainly() {
+async fn a_request_that_a_store_cannot_decode_fails_with_501() {
     let (cluster, _router, mut client) = start_split().await;
-    for knows_locks in [false, true] {
-        cluster.state.lock().transactions.are_unknown = !knows_locks;
-        if knows_locks {
-            // The other range has such a store, which can't read the commit.
-            cluster.state.lock().serve_first = 1;
-            cluster.fail_next([Fault::Misread]);
-        }
-        let answer = post(&mut client, "/v1/txn", &[], &both()).await;
-        assert_eq!(
-            (answer.status, answer.problem().as_str()),
-            (501, "not_implemented")
-        );
-    }
+    // The lock succeeds and the commit is rejected.
+    cluster.state.lock().serve_first = 1;
+    cluster.fail_next([Fault::Misread]);
+    let answer = post(&mut client, "/v1/txn", &[], &both()).await;
+    assert_eq!(
+        (answer.status, answer.problem().as_str()),
+        (501, "not_implemented")
+    );
     assert_eq!(cluster.state.lock().applied, 0);
 }
 

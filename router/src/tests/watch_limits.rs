@@ -96,7 +96,6 @@ async fn a_range_without_news_is_listened_to_however_far_behind_a_client_is() {
 #[tokio::test]
 async fn no_more_ranges_are_followed_than_there_are_streams_for() {
     let cluster = Cluster::start().await;
-    cluster.know_feeds();
     cluster.split("m", 2);
     let identity = PeerInfo::new(Role::Router, 0, "router-1");
     let client = net::Client::new(ClientConfig::default(), ClusterIdCell::known(CLUSTER), identity);

@@ -105,7 +105,6 @@ pub(super) async fn start_feeding(idle_timeout_ms: u64) -> (Cluster, Running) {
         ..Limits::default()
     };
     let (cluster, router, _) = start_with(limits).await;
-    cluster.know_feeds();
     (cluster, router)
 }
 
@@ -297,8 +296,7 @@ async fn signs_of_life_keep_an_http_2_connection_open() {
         header_timeout_ms: PATIENCE_MS,
         ..Limits::default()
     };
-    let (cluster, router, _client) = start_with(limits).await;
-    cluster.know_feeds();
+    let (_cluster, router, _client) = start_with(limits).await;
     let mut sender = manners::http2(&router).await;
     let request = Request::get("http://router/v1/watch").body(Full::default());
     let answer = sender.send_request(request.expect("a request")).await;
@@ -470,9 +468,6 @@ async fn a_watch_that_can_not_begin_says_why() {
         let answer = client.get("/v1/watch?timeout_ms=100").await;
         (answer.status, answer.problem())
     };
-    let unsupported = refused(&mut client).await;
-    assert_eq!(unsupported, (501, "not_implemented".to_owned()));
-    cluster.know_feeds();
     cluster.lead(0, None);
     assert_eq!(refused(&mut client).await, (503, "unavailable".to_owned()));
     cluster.lead(0, Some(1));

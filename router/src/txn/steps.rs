@@ -134,7 +134,7 @@ impl Operation for Lock<'_> {
     }
 
     fn method(&self) -> u16 {
-        method::KV_LOCK
+        method::KV_WRITE
     }
 
     fn ask(&self) -> Ask {

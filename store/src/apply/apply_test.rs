@@ -98,7 +98,7 @@ impl Range {
         };
         let (span, mark) = (&self.state.descriptor.span, self.state.transactions.mark());
         let (locks, decisions) = (within(keys::locks(span)), within(keys::decisions(span)));
-        Transactions::rebuild(mark.unwrap_or_default(), locks, decisions).unwrap()
+        Transactions::rebuild(mark, locks, decisions).unwrap()
     }
 
     fn writes(&mut self, ms: u64, writes: Vec<Write>) -> WriteAnswers {

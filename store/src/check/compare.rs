@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use holdfast_common::clock::{self, Instant};
 use holdfast_common::ids::{RangeId, ReplicaId, StoreId};
-use holdfast_common::net::{Error as NetError, ErrorCode, Lane};
+use holdfast_common::net::{Error as NetError, Lane};
 use holdfast_common::proto::check::{Answer, Member, Question, Report, Sum, Told, Verdict};
 use holdfast_common::proto::placement::StepError;
 use holdfast_common::proto::{self, method};
@@ -70,8 +70,6 @@ impl Host {
         if replica.shared.merge() != Merge::No {
             return Err(busy("the range is being merged".to_owned()));
         }
-        let before = replica.descriptor().ok_or(StepError::NoSuchRange(range))?;
-        self.all_know(&before).await.map_err(busy)?;
         let (term, check) = (replica.standing().term, clock::random_id());
         let command = Command::Check { check };
         let proposed = clock::timeout(TAKEN, replica.propose_in::<()>(term, &command, || {}));
@@ -85,41 +83,6 @@ impl Host {
             return Err(busy(stopping()));
         };
         Ok(self.conclude(range, check, index, &members, said).await)
-    }
-
-    /// Whether every store of the range knows checks: one that did not would stop at the entry, for it can't know that it
-    /// changes nothing.
-    async fn all_know(&self, range: &Descriptor) -> Result<(), String> {
-        let me = self.site.store;
-        let others = range.replicas.iter().filter(|other| other.store != me);
-        let asked = others.map(|other| async move {
-            let question = Question {
-                range: range.id,
-                replica: other.id,
-                check: 0,
-                index: 0,
-            };
-            let know = &self.site.checks.0.know;
-            match self.ask_store(other.store, &question).await {
-                Ok(_) => {
-                    know.insert(other.store);
-                    Ok(())
-                }
-                Err(NetError::Remote {
-                    code: ErrorCode::UnknownMethod,
-                    ..
-                }) => {
-                    know.remove(&other.store);
-                    Err(format!("store {} runs a version without checks", other.store))
-                }
-                Err(_) if know.contains(&other.store) => Ok(()),
-                Err(error) => Err(format!(
-                    "whether store {} knows checks is not known: {error}",
-                    other.store
-                )),
-            }
-        });
-        join_all(asked).await.into_iter().collect()
     }
 
     /// What every replica holds at the entry, or why that is not known.

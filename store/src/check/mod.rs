@@ -26,8 +26,6 @@ pub(crate) use self::take::{at_entry, begin};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dashmap::DashSet;
-use holdfast_common::ids::StoreId;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -64,8 +62,6 @@ struct Inner {
     compared: Semaphore,
     results: Mutex<Results>,
     notes: Mutex<Notes>,
-    /// Stores that have answered a question about checks.
-    know: DashSet<StoreId>,
     stopped: CancellationToken,
     tasks: TaskTracker,
 }
@@ -79,7 +75,6 @@ impl Checks {
             compared: Semaphore::new(MAX_COMPARED),
             results: Mutex::default(),
             notes: Mutex::default(),
-            know: DashSet::new(),
             stopped: CancellationToken::new(),
             tasks: TaskTracker::new(),
         }))

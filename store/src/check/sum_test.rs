@@ -29,7 +29,7 @@ fn row(replica: u64) -> RangeRow {
         keys: 5,
         floors: Vec::new(),
         merge: Merge::No,
-        given_up: None,
+        given_up: Default::default(),
     }
 }
 
@@ -139,7 +139,10 @@ async fn whatever_else_differs_shows() {
         },
         RangeRow { keys: 6, ..row(1) },
         RangeRow {
-            given_up: Some(Mark::default()),
+            given_up: Mark {
+                floor: Revision(1),
+                ..Mark::default()
+            },
             ..row(1)
         },
     ];

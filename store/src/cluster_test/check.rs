@@ -236,7 +236,6 @@ async fn a_difference_goes_with_the_replica_that_differs() {
 async fn who_is_away_proves_nothing() {
     let cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "1").await;
-    cluster.all_agree(FIRST).await;
     let away = cluster.follower(FIRST);
     cluster.cut_off(away).await;
     let report = cluster.compare(FIRST).await;
@@ -245,18 +244,6 @@ async fn who_is_away_proves_nothing() {
     assert_eq!(known.count(), 2, "{report:?}");
     cluster.introduce().await;
     cluster.all_agree(FIRST).await;
-    cluster.stop_all().await;
-}
-
-/// It may run a version that stops at the entry.
-#[tokio::test]
-async fn nothing_is_proposed_while_a_store_has_never_said_that_it_knows_checks() {
-    let mut cluster = Cluster::with_first_range(3).await;
-    let stopped = cluster.follower(FIRST);
-    cluster.stop(stopped).await;
-    let leader = eventually("a leader", || async { cluster.leader(FIRST) }).await;
-    let refused = cluster.store(leader).host.compare(FIRST).await;
-    assert!(matches!(refused, Err(StepError::Busy(_))), "{refused:?}");
     cluster.stop_all().await;
 }
 

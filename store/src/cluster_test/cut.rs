@@ -155,7 +155,7 @@ impl Cluster {
             ..self.put(target, writes[0], "")
         };
         let locked: Result<WriteOutcome, Error> =
-            self.call(&address, method::KV_LOCK, &request).await.unwrap();
+            self.call(&address, method::KV_WRITE, &request).await.unwrap();
         assert!(matches!(locked, Ok(WriteOutcome::Locked(_))), "{locked:?}");
     }
 }

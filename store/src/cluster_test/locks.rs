@@ -40,7 +40,7 @@ impl Cluster {
         };
         let address = self.address(1);
         let locked: Result<WriteOutcome, Error> =
-            self.call(&address, method::KV_LOCK, &request).await.unwrap();
+            self.call(&address, method::KV_WRITE, &request).await.unwrap();
         assert!(matches!(locked, Ok(WriteOutcome::Locked(_))), "{locked:?}");
     }
 

@@ -95,7 +95,7 @@ impl Cluster {
         let engine = &self.store(1).host.site.engine;
         let row = engine.get(&keys::range_row(range)).unwrap().unwrap();
         let row = RangeRow::decode(row).unwrap();
-        row.last_revision >= until && row.given_up.is_some_and(|mark| mark.floor >= until)
+        row.last_revision >= until && row.given_up.floor >= until
     }
 
     async fn assert_all_there(&self) {

@@ -64,7 +64,7 @@ fn wanted(host: &Host, replicas: &[Arc<Replica>], now: Instant) -> BTreeMap<Stor
     wanted
 }
 
-/// Lost, it is said again. A store that does not know it remembers nothing.
+/// Lost, it is said again.
 fn tell(host: &Host, store: StoreId, ranges: Ranges, now: Instant) {
     let Some(address) = host.site.addresses.get(store) else {
         return;

@@ -52,7 +52,7 @@ const AS_A_STRANGER: Duration = Duration::from_secs(1);
 /// Longest time that one message waits for the driver.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Longest time that word of a slow disk does: the next heartbeat waits for it, and a driver of an earlier version never takes it.
+/// Longest time that word of a slow disk does: the next heartbeat waits for it.
 const BRIEF_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Time until what is found, or that the disk is slow, is told once more.

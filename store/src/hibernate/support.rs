@@ -133,7 +133,7 @@ pub(super) fn renew(host: &Arc<Host>, now: Instant) {
     }
 }
 
-/// Asks a store. One that does not know the question refuses it: then each read after the end of a lease asks a majority.
+/// Asks a store to support this store's sleeping leaders.
 fn ask(host: &Arc<Host>, store: StoreId, replicas: Vec<Bedtime>, now: Instant) {
     let Some(address) = host.site.addresses.get(store) else {
         return;

@@ -110,7 +110,7 @@ pub(crate) fn rebuild(
 
 fn transactions(view: &View, row: &RangeRow) -> Result<Transactions, OpenError> {
     Ok(Transactions::rebuild(
-        row.given_up.unwrap_or_default(),
+        row.given_up,
         view.rows(&keys::locks(&row.span)),
         view.rows(&keys::decisions(&row.span)),
     )?)

@@ -13,8 +13,6 @@ pub(crate) struct Admitted {
     pub last_revision_ms: u64,
     /// Who holds the range's keys, if any is locked.
     pub locks: Option<Locks>,
-    /// Whether the range knows of transactions over several ranges: a store of the last build can't follow it then.
-    pub is_marked: bool,
 }
 
 /// Why a request is turned away.

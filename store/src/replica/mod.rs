@@ -21,7 +21,6 @@ mod silence;
 mod succession;
 mod support;
 mod ticks;
-mod versions;
 mod watch;
 pub(crate) mod writes;
 

@@ -57,7 +57,6 @@ impl Replica {
             let admitted = Admitted {
                 last_revision_ms: view.last_revision.millis(),
                 locks: view.is_locked.then(|| view.locks.clone()),
-                is_marked: view.is_marked,
             };
             if failpoint::bounds_are_unchecked() {
                 return Ok(admitted);

@@ -111,11 +111,6 @@ fn may_propose(replica: &Replica, target: Target, write: &Write) -> Result<(), E
     {
         return Err(Error::Locked(holder));
     }
-    if !replica.is_understood(write, admitted.is_marked) {
-        return Err(Error::NotReady(
-            "a store of this range runs a version without transactions over ranges".to_owned(),
-        ));
-    }
     if bounds::takes_space(write) && replica.lacks_room() {
         return Err(Error::DiskFull);
     }

@@ -22,7 +22,7 @@ fn range_row() -> RangeRow {
         keys: 10,
         floors: Vec::new(),
         merge: Merge::No,
-        given_up: None,
+        given_up: Default::default(),
     }
 }
 

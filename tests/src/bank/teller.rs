@@ -141,8 +141,7 @@ impl Teller {
         };
         match answer.status {
             200 => {}
-            // Also by a store of an earlier version.
-            429 | 501 | 503 => return,
+            429 | 503 => return,
             _ => return self.unexpected(&path, &answer),
         }
         let text = String::from_utf8_lossy(&answer.body);

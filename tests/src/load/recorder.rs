@@ -249,8 +249,6 @@ impl Recorder {
             (201 | 204, Some(revision)) => Outcome::Done(revision),
             (412, present) => Outcome::Failed(present),
             (429 | 503 | 507, _) => Outcome::Refused,
-            // The keys lie in several ranges, and a version that can't do that runs beside this one.
-            (501, _) if matches!(change, Change::PutBoth(_)) => Outcome::Refused,
             (504, _) => Outcome::Maybe,
             _ => {
                 self.unexpected(&format!("{change:?} {key}"), &answer);

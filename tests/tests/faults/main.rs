@@ -98,8 +98,7 @@ async fn run(args: &Args) -> anyhow::Result<bool> {
             faults: &faults,
             changes: true,
             clocks: Clocks::AreSet,
-            // A version from before there were watches can't tell.
-            watched: args.beside.is_none(),
+            watched: true,
             must_make: false,
         };
         total.add(round.play(&mut site).await);
