@@ -4,7 +4,7 @@ use bytes::Bytes;
 use holdfast_common::proto::kv::{self, WriteOutcome};
 use holdfast_common::proto::placement::{self, StepError};
 use holdfast_common::proto::raft::{self, Append, Refusal};
-use holdfast_common::proto::{self, access, feed, hibernation, merge, recovery, trim};
+use holdfast_common::proto::{self, access, feed, hibernation, merge, recovery};
 use holdfast_common::raft::network::decoding;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -68,8 +68,6 @@ pub(crate) const MESSAGES: [(&str, Read); 48] = [
     ("told", of::<Result<feed::Told, feed::Refused>>),
     ("keep", of::<feed::Keep>),
     ("recall", of::<feed::Recall>),
-    ("ask-copied", of::<trim::AskCopied>),
-    ("copied", of::<trim::Copied>),
 ];
 
 pub(crate) fn target(data: &[u8]) {

@@ -76,7 +76,6 @@ mod store;
 mod takeover;
 pub mod tokens;
 pub mod transactions;
-mod trim;
 pub mod verify;
 
 use std::time::Duration;

@@ -20,8 +20,8 @@ const DEFAULT: u64 = 1024 * MIB;
 /// Less than this makes a store that mostly waits for its disk.
 pub(crate) const LEAST: u64 = 128 * MIB;
 
-/// The most that a memtable of the log is given. With a larger one it would be its journals that have it written out, and those don't wait until
-/// the log is [trimmed](crate::trim).
+/// Upper bound for the log's memtable, in bytes. Purged entries take disk space until four flushed
+/// memtables trigger a compaction.
 const LOG_MEMTABLE: u64 = 32 * MIB;
 
 /// From so much on the heap may lie in huge pages. They take some 100 MiB more, which a small container does not have to spare.

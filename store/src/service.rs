@@ -22,7 +22,6 @@ use holdfast_common::proto::kv::{
 use holdfast_common::proto::merge::Absorb;
 use holdfast_common::proto::placement::{Step, StepError};
 use holdfast_common::proto::recovery::{Survey, Surveyed};
-use holdfast_common::proto::trim::AskCopied;
 use holdfast_common::proto::{self, method};
 use holdfast_common::raft::network::{Inbound, is_raft};
 use serde::de::DeserializeOwned;
@@ -37,7 +36,6 @@ use crate::host::Host;
 use crate::machine::RangeMachine;
 use crate::read::index::Waiting as WaitingRead;
 use crate::replica::Replica;
-use crate::trim;
 
 /// Most reads for which a connection has room ahead: it mostly brings as many as the last time.
 const EXPECTED_READS: usize = 64;
@@ -225,12 +223,6 @@ impl StoreService {
             }
         }
     }
-
-    fn copied(&self, request: &Request, reply: Reply) {
-        if let Some((question, reply)) = decode::<AskCopied>(request, reply) {
-            reply.send(proto::encode(&trim::answer(&self.host, &question)));
-        }
-    }
 }
 
 impl StoreService {
@@ -318,7 +310,6 @@ impl StoreService {
             method::STORE_SHORT => hear(&self.host.site.shortages, request, reply),
             method::STORE_SLOW => hear(&self.host.site.slow_disks.elsewhere, request, reply),
             method::STORE_LEAVING => hear(&self.host.site.leaving, request, reply),
-            method::STORE_COPIED => self.copied(request, reply),
             _ => reply.fail(ErrorCode::UnknownMethod, "not a method of a store"),
         }
     }

@@ -50,7 +50,6 @@ use crate::service::StoreService;
 use crate::site::{Alarm, Site};
 use crate::slow_disk::SlowDisks;
 use crate::startup;
-use crate::trim;
 
 /// Why a store does not start.
 #[derive(Debug, thiserror::Error)]
@@ -276,8 +275,6 @@ impl Store {
         let site = &self.host.site;
         self.tasks
             .spawn(chores::run(self.host.clone(), self.background.clone()));
-        self.tasks
-            .spawn(trim::run(self.host.clone(), self.background.clone()));
         self.tasks
             .spawn(hibernate::run(self.host.clone(), self.background.clone()));
         self.tasks

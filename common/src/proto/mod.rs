@@ -16,7 +16,6 @@ pub mod merge;
 pub mod placement;
 pub mod raft;
 pub mod recovery;
-pub mod trim;
 pub mod txn;
 
 use bytes::Bytes;
@@ -123,8 +122,6 @@ pub mod method {
     pub const STORE_RECALL: u16 = 0x040d;
     /// A `bool`, whether the disk of the store that calls runs short → `()`, between stores.
     pub const STORE_SHORT: u16 = 0x040e;
-    /// [`super::trim::AskCopied`] → [`super::trim::Copied`], between stores.
-    pub const STORE_COPIED: u16 = 0x040f;
     /// A `bool`, whether the disk of the store that calls is slow → `()`, between stores.
     pub const STORE_SLOW: u16 = 0x0410;
     /// A `bool`, whether the store that calls is about to stop → `()`, between stores.
@@ -154,7 +151,6 @@ pub fn permitted(callee: Role, caller: Role, method: u16) -> bool {
             | method::STORE_KEEP
             | method::STORE_RECALL
             | method::STORE_SHORT
-            | method::STORE_COPIED
             | method::STORE_SLOW
             | method::STORE_LEAVING
     );

@@ -5,15 +5,13 @@
 //! back, an acknowledged write lost. So [`check`] reads the framing of every journal file itself, before fjall does:
 //!
 //! ```text
-//! journal file   <id>.jnl, ids consecutive, the highest is the active one; behind its end there are zeroes, what the file
-//!                held as another journal, or both: one that is done with waits as `spare` and is written over, in whole blocks
+//! journal file   <id>.jnl, ids consecutive, the highest is the active one; zeroes may follow its end
 //! batch          start, items, end
 //! start          u8 = 1, u32 item count, u64 sequence number
 //! item           u8 = 2, u8 value type, u8 compression, u64 keyspace, u16 key length, u32 value length,
 //!                u32 stored length, key, stored value
 //! clear          u8 = 4, u64 keyspace
 //! end            u8 = 3, u64 xxh3 of the items, "FJL" 3
-//! end of journal u8 = 0, "END", u64 id of the journal; only where the next journal was begun and the file held another before
 //! ```
 //!
 //! (integers little endian). The start of a batch is outside the checksum, and framing alone can't tell a batch that was
@@ -22,7 +20,7 @@
 //! it is known to be of this database's own writer ([`Acknowledged`]).
 //!
 //! What is found is one of three things ([`Outcome`]): nothing wrong; a torn tail, which is cut back to the last whole
-//! batch, because it was never acknowledged, or is older than what stands before it; or damage, after which the directory
+//! batch, because it was never acknowledged; or damage, after which the directory
 //! must not be used again.
 
 mod acknowledged;
@@ -56,8 +54,8 @@ const VERSION_MARKER_BYTES: u64 = 4;
 pub enum Outcome {
     /// Every batch reads back.
     Clean,
-    /// A journal ended in what the file held as another one, or the active one in a batch that was never made durable. That
-    /// has been cut off, and the cut is on disk.
+    /// The active journal ended in a batch that was never durable. The file has been truncated
+    /// and synced.
     TornTail {
         /// The journal file.
         file: PathBuf,
@@ -81,7 +79,7 @@ impl Outcome {
         match self {
             Self::Clean => Ok(()),
             Self::TornTail { file, offset } => {
-                tracing::info!(file = %file.display(), offset, "cut off what was never acknowledged, or is of an earlier journal");
+                tracing::info!(file = %file.display(), offset, "truncated an unacknowledged WAL tail");
                 Ok(())
             }
             Self::Damaged { file, offset, why } => Err(OpenError::Damaged { file, offset, why }),
@@ -115,17 +113,18 @@ pub fn check_journals(dir: &Path) -> Result<Outcome, OpenError> {
 
 fn scan_all(journals: &[(u64, PathBuf)], mut chain: Chain) -> Result<Outcome, OpenError> {
     let mut outcome = Outcome::Clean;
-    for (position, (id, path)) in journals.iter().enumerate() {
+    for (position, (_, path)) in journals.iter().enumerate() {
         let is_active = position + 1 == journals.len();
         let file = OpenOptions::new()
             .read(true)
             .write(true)
             .open(path)
             .map_err(|e| OpenError::io(path, e))?;
-        match scan::scan(&file, *id, &mut chain, is_active).map_err(|e| OpenError::io(path, e))? {
+        match scan::scan(&file, &mut chain, is_active).map_err(|e| OpenError::io(path, e))? {
             Tail::Whole => {}
             Tail::Torn { at } => {
-                cut_off(&file, at).map_err(|e| OpenError::io(path, e))?;
+                let truncated = file.set_len(at).and_then(|()| file.sync_all());
+                truncated.map_err(|e| OpenError::io(path, e))?;
                 outcome = Outcome::TornTail {
                     file: path.clone(),
                     offset: at,
@@ -141,20 +140,6 @@ fn scan_all(journals: &[(u64, PathBuf)], mut chain: Chain) -> Result<Outcome, Op
         }
     }
     Ok(outcome)
-}
-
-/// Ends a journal at `at`, on disk as well.
-///
-/// In two steps: a file's last block is filled up with zeroes before the file is shorter for good. If the power went in between, what says that
-/// the journal ends there would be gone, and what the file held as another journal would not.
-fn cut_off(file: &File, at: u64) -> io::Result<()> {
-    let behind_mark = at.saturating_add(batch::END_MARK_BYTES);
-    if file.metadata()?.len() > behind_mark {
-        file.set_len(behind_mark)?;
-        file.sync_all()?;
-    }
-    file.set_len(at)?;
-    file.sync_all()
 }
 
 /// Whether fjall finished creating a database here: its version marker is the last thing it writes.
@@ -268,7 +253,3 @@ mod check_test;
 #[cfg(test)]
 #[path = "journal/forged_test.rs"]
 mod forged_test;
-
-#[cfg(test)]
-#[path = "journal/former_test.rs"]
-mod former_test;

@@ -7,10 +7,8 @@ mod backlog;
 
 use std::collections::HashMap;
 
-use fjall::AbstractTree;
-
 pub use self::backlog::Backlog;
-use crate::raft::lsm::{self, Keyspace};
+use crate::raft::lsm::Stats;
 use crate::telemetry::disk;
 
 /// A table by its id: its level, and its size in bytes.
@@ -50,17 +48,17 @@ pub struct Work {
 
 impl TableWatch {
     /// Begins with what there is.
-    pub fn new(keyspace: &Keyspace) -> Self {
+    pub fn new(stats: &Stats) -> Self {
         Self {
-            tables: look(keyspace),
-            blocks: blocks(keyspace),
+            tables: look(stats),
+            blocks: blocks(stats),
         }
     }
 
     /// What was done since the last call.
-    pub fn observe(&mut self, keyspace: &Keyspace) -> Work {
-        let tables = look(keyspace);
-        let blocks = blocks(keyspace);
+    pub fn observe(&mut self, stats: &Stats) -> Work {
+        let tables = look(stats);
+        let blocks = blocks(stats);
         let mut work = between(&self.tables, &tables);
         work.blocks_cached = blocks.cached - self.blocks.cached;
         work.blocks_loaded = blocks.loaded - self.blocks.loaded;
@@ -80,28 +78,18 @@ impl Work {
     }
 }
 
-fn look(keyspace: &Keyspace) -> Tables {
-    let Some(keyspace) = lsm::fjalls(keyspace) else {
-        return Tables::default();
-    };
-    let version = keyspace.tree.current_version();
-    let mut tables = Tables::with_capacity(version.table_count());
-    for (at, level) in version.iter_levels().enumerate() {
-        let found = level.iter().flat_map(|run| run.iter());
-        tables.extend(found.map(|table| (table.id(), (at, table.metadata.file_size))));
-    }
+fn look(stats: &Stats) -> Tables {
+    let tables = stats.tables.iter();
     tables
+        .map(|table| (table.id, (table.level, table.bytes)))
+        .collect()
 }
 
-fn blocks(keyspace: &Keyspace) -> Blocks {
-    let Some(keyspace) = lsm::fjalls(keyspace) else {
-        return Blocks::default();
-    };
-    let metrics = keyspace.metrics();
+fn blocks(stats: &Stats) -> Blocks {
     Blocks {
-        cached: metrics.block_load_cached_count() as u64,
-        loaded: metrics.block_load_io_count() as u64,
-        loaded_bytes: metrics.block_io(),
+        cached: stats.blocks_cached,
+        loaded: stats.blocks_loaded,
+        loaded_bytes: stats.loaded_bytes,
     }
 }
 
@@ -140,31 +128,5 @@ mod tests {
         };
         assert_eq!(between(&before, &after), expected);
         assert_eq!(between(&after, &after), Work::default());
-    }
-
-    #[test]
-    fn a_flush_and_a_merge_are_seen_in_a_database() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let db = lsm::open(dir.path(), |builder| builder).expect("a database");
-        let keyspace = db
-            .keyspace("rows", fjall::KeyspaceCreateOptions::default)
-            .expect("a keyspace");
-        let mut watch = TableWatch::new(&keyspace);
-        keyspace.insert(&b"a"[..], vec![7; 4096]).expect("written");
-        keyspace.rotate_memtable_and_wait().expect("flushed");
-        let flush = watch.observe(&keyspace);
-        assert!(flush.flushed > 0 && flush.merge_read == 0, "{flush:?}");
-        keyspace.insert(&b"a"[..], vec![8; 4096]).expect("written");
-        keyspace.rotate_memtable_and_wait().expect("flushed");
-        let fjalls = lsm::fjalls(&keyspace).expect("fjall's");
-        fjalls.major_compact().expect("merged");
-        let merge = watch.observe(&keyspace);
-        assert!(
-            merge.merge_read >= flush.flushed && merge.merge_written > 0,
-            "{merge:?}"
-        );
-        keyspace.get(b"a").expect("read");
-        let read = watch.observe(&keyspace);
-        assert!(read.blocks_cached + read.blocks_loaded > 0, "{read:?}");
     }
 }

@@ -84,11 +84,6 @@ impl Volume {
         self.now.get(keyspace).cloned().unwrap_or_default()
     }
 
-    /// The rows of every keyspace now: a snapshot.
-    pub fn all(&self) -> BTreeMap<String, Rows> {
-        self.now.clone()
-    }
-
     /// The number that the next batch will have.
     pub fn seqno(&self) -> u64 {
         self.seqno

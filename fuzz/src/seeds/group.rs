@@ -13,7 +13,7 @@ use holdfast_common::proto::placement::{
 use holdfast_common::proto::raft::{
     self, Append, Appended, Beat, Entry, LogId, Membership, Payload, Refusal, Route, SnapshotHeader, Vote,
 };
-use holdfast_common::proto::{feed, hibernation, merge, recovery, trim};
+use holdfast_common::proto::{feed, hibernation, merge, recovery};
 use holdfast_common::range::{Epoch, Replica, Role};
 
 use super::Seed;
@@ -407,14 +407,6 @@ fn stores() -> Vec<Seed> {
         message("here-i-am", "", &here),
         message("ask-support", "", &question),
         message("supported", "", &supported),
-        message(
-            "ask-copied",
-            "",
-            &trim::AskCopied {
-                ranges: vec![RangeId(5)],
-            },
-        ),
-        message("copied", "", &trim::Copied { upto: vec![300] }),
         message(
             "keep",
             "",

@@ -16,7 +16,6 @@ mod room;
 mod slow_disk;
 mod split;
 mod support;
-mod trim;
 mod verify;
 mod watching;
 mod writes;

@@ -193,7 +193,7 @@ fn take(site: &Arc<Site>, cut: CutId, reply: Reply) {
     });
 }
 
-/// Gives a cut up that has to be; once it is gone, for whatever reason, its room is given back.
+/// Releases a cut when it is idle or the disk runs low.
 async fn mind(site: &Site, cut: CutId, gone: &CancellationToken) {
     let mut ticks = clock::every(LOOK);
     while gone.run_until_cancelled(ticks.tick()).await.is_some() {
@@ -204,8 +204,6 @@ async fn mind(site: &Site, cut: CutId, gone: &CancellationToken) {
             drop(site.cuts.change(|places| places.let_go(cut)));
         }
     }
-    // Else that comes with the next memtable that is written out. The engine tells of its failure itself.
-    let _ = site.engine.forget_unread().await;
 }
 
 fn look_up<T: Serialize + Send + 'static>(

@@ -3,9 +3,6 @@
 //! It sleeps until something is written, lets more gather, and commits it all as one batch. Requests (views, syncs) and
 //! many bytes end the gathering at once. Under a steady load nobody has to wake it: it finds new writes after each
 //! commit and goes straight on to gathering.
-//!
-//! Nobody else opens views, and it opens none in the middle of a commit. So a row takes the place of its last version in memory if no open view reads
-//! that.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -18,7 +15,7 @@ use fjall::PersistMode;
 use holdfast_common::clock;
 use holdfast_common::failpoint::{self, Step};
 use holdfast_common::raft::journal::{Acknowledged, SEAL_KEY, Seal};
-use holdfast_common::raft::lsm::{Database, Keyspace, MemtableBound, OwnedWriteBatch};
+use holdfast_common::raft::lsm::{Change, Database};
 use holdfast_common::raft::tables::TableWatch;
 use holdfast_common::telemetry::disk;
 use parking_lot::{Mutex, RwLock};
@@ -32,7 +29,7 @@ use super::pending::{Drained, Pending, Sequence};
 use super::row_key::KeyMemory;
 use super::thread::DataThread;
 use super::view::View;
-use super::{Options, Reply};
+use super::{DATA, Options, Reply};
 use crate::keys;
 use crate::metrics::{self, Stall};
 
@@ -41,8 +38,7 @@ const RETIRE_ROWS: usize = 64;
 
 /// What the data thread and its clients share.
 pub(super) struct Shared {
-    pub(super) db: Database,
-    pub(super) data: Keyspace,
+    pub(super) db: Arc<dyn Database>,
     pub(super) pending: RwLock<Pending>,
     pub(super) tables: Mutex<TableWatch>,
     pub(super) pace: Pace,
@@ -84,13 +80,12 @@ pub(super) enum Request {
 pub(super) struct Committer(DataThread);
 
 impl Shared {
-    pub(super) fn new(db: Database, data: Keyspace, options: &Options) -> Self {
+    pub(super) fn new(db: Arc<dyn Database>, options: &Options) -> Self {
         Self {
-            tables: Mutex::new(TableWatch::new(&data)),
+            tables: Mutex::new(TableWatch::new(&db.stats(DATA))),
             pace: Pace::default(),
             fetches: Fetches::default(),
             db,
-            data,
             pending: RwLock::new(Pending::new(options.row_cache_bytes)),
             failure: watch::Sender::new(None),
             removed: AtomicU64::new(0),
@@ -141,7 +136,6 @@ impl Committer {
         acknowledged: Acknowledged,
     ) -> io::Result<Self> {
         let worker = Worker {
-            memtable: MemtableBound::new(&shared.data, options.memtable_bytes.max(1 << 20)),
             shared,
             gather: options.gather,
             commits,
@@ -192,7 +186,6 @@ impl Committer {
 /// The data thread's own state.
 pub(super) struct Worker {
     shared: Arc<Shared>,
-    memtable: MemtableBound,
     gather: Duration,
     /// Batches committed over the life of the directory.
     commits: u64,
@@ -274,13 +267,18 @@ impl Worker {
         }
         let shared = &*self.shared;
         let mut coalesced = drained.coalesce();
-        let batch = OwnedWriteBatch::with_capacity(shared.db.clone(), coalesced.len() + 1);
-        let mut batch = batch.durability(Some(PersistMode::Buffer)).over_unread();
-        batch.insert(&shared.data, SEAL_KEY, self.seal().encode());
+        let change = |key, value| Change {
+            keyspace: DATA,
+            key,
+            value,
+        };
+        let mut batch = Vec::with_capacity(coalesced.len() + 1);
+        let seal = Bytes::copy_from_slice(&self.seal().encode());
+        batch.push(change(Bytes::from_static(SEAL_KEY), Some(seal)));
         let (mut bytes, mut removed, mut ranges) = (0, 0, 0);
         let mut memory = KeyMemory::for_rows(coalesced.len());
         let apart = crate::failpoint::applied_is_written_apart();
-        let mut rest = OwnedWriteBatch::with_capacity(shared.db.clone(), 0);
+        let mut rest = Vec::new();
         for row in coalesced.rows() {
             bytes += row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
             removed += u64::from(row.value.is_none() && row.key.first() == Some(&keys::RECORD));
@@ -291,17 +289,13 @@ impl Worker {
             } else {
                 &mut batch
             };
-            let key = memory.keep(&row.key);
-            match row.value.take() {
-                Some(value) => batch.insert(&shared.data, key, value),
-                None => batch.remove(&shared.data, key),
-            }
+            batch.push(change(memory.keep(&row.key), row.value.take()));
         }
-        batch.commit()?;
+        shared.db.commit(batch)?;
         if apart {
-            rest.durability(Some(PersistMode::Buffer)).commit()?;
+            shared.db.commit(rest)?;
         }
-        self.memtable.keep()?;
+        shared.db.persist(PersistMode::Buffer)?;
         failpoint::reached(Step::DataWritten);
         self.commits += 1;
         shared.gathering.committed(ranges);
@@ -350,9 +344,7 @@ impl Worker {
 
     /// One sync and one snapshot serve all who ask together. A receiver that is gone needs no answer.
     fn perform(&mut self, due: Vec<(Sequence, Request)>) -> Result<bool, Error> {
-        let Shared {
-            db, data, failure, ..
-        } = &*self.shared;
+        let Shared { db, failure, .. } = &*self.shared;
         let is_asked = due
             .iter()
             .any(|(_, request)| matches!(request, Request::Persist(_) | Request::Close(_)));
@@ -374,8 +366,7 @@ impl Worker {
             match request {
                 Request::Persist(reply) => drop(reply.send(Ok(()))),
                 Request::View(reply) => {
-                    let view =
-                        view.get_or_insert_with(|| View::new(db.snapshot(), data.clone(), failure.clone()));
+                    let view = view.get_or_insert_with(|| View::new(db.snapshot(DATA), failure.clone()));
                     drop(reply.send(Ok(view.clone())));
                 }
                 Request::Pause(reply, resume) => {

@@ -487,13 +487,18 @@ async fn what_was_fetched_is_in_memory_when_it_is_read() {
     }
     engine.write(batch);
     engine.persist().await.unwrap();
-    engine.0.shared.data.rotate_memtable_and_wait().unwrap();
+    engine.0.shared.db.flush().unwrap();
     engine.close().await;
 
     let engine = open(&dir);
     let loaded = || {
-        let Shared { data, tables, .. } = &*engine.0.shared;
-        tables.lock().observe(data).blocks_loaded
+        engine
+            .0
+            .shared
+            .tables
+            .lock()
+            .observe(&engine.stats())
+            .blocks_loaded
     };
     loaded();
     let (even, odd): (Vec<_>, Vec<_>) = keys.iter().cloned().partition(|key| key[3] % 2 == 0);
@@ -522,14 +527,11 @@ async fn the_size_of_memtables_is_that_of_the_last_opening() {
         ]));
         let shared = engine.0.shared.clone();
         engine.close().await;
-        let written = shared.data.table_count() + shared.data.sealed_memtable_count();
+        let stats = shared.db.stats(DATA);
+        let written = stats.tables.len() + stats.full_memtables;
         assert_eq!(written > 0, is_written_out, "with {memtable_bytes} bytes");
     }
 }
 
-#[path = "background_test.rs"]
-mod background;
-#[path = "tables_test.rs"]
-mod tables_anew;
-#[path = "written_over_test.rs"]
-mod written_over;
+#[path = "model_test.rs"]
+mod model;

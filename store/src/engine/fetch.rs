@@ -16,7 +16,7 @@ use holdfast_common::{blocking, clock};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::Engine;
+use super::{DATA, Engine};
 use crate::metrics;
 
 /// Searches take this long on average when the disk is in play, nanoseconds: one of four that takes the 300 µs of a good disk.
@@ -121,7 +121,7 @@ impl Engine {
             blocking::start(move || {
                 while let Some(fetch) = shared.fetches.next() {
                     let begun = clock::now();
-                    let _ = shared.data.get(&fetch.key);
+                    let _ = shared.db.get(DATA, &fetch.key);
                     shared.pace.note(begun.elapsed());
                 }
             });

@@ -8,8 +8,7 @@
 //!
 //! Point reads see the newest write; those of rows written lately are answered from the overlay, which keeps them for a
 //! while, and those that only tables have are [fetched](fetch) first while tables are slow to answer. Everything else
-//! reads through a [`View`], which the data thread opens between commits, because a snapshot opened during one can be
-//! torn.
+//! reads through a [`View`], which the data thread opens once the earlier writes are committed.
 
 mod batch;
 mod committer;
@@ -22,18 +21,17 @@ mod overlay;
 mod pending;
 mod replace;
 mod row_key;
-mod tables;
 mod thread;
 mod view;
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fjall::AbstractTree as _;
 use holdfast_common::clock;
-use holdfast_common::raft::lsm;
+use holdfast_common::raft::lsm::{KeyspaceId, Stats};
 use holdfast_common::raft::tables::Backlog;
 use tokio::sync::{oneshot, watch};
 
@@ -48,6 +46,9 @@ pub(crate) use hash::KeyHash;
 
 use crate::metrics::{self, Cache};
 
+/// The only keyspace of the database.
+const DATA: KeyspaceId = 0;
+
 /// How an engine is opened.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -60,8 +61,6 @@ pub struct Options {
     pub row_cache_bytes: usize,
     /// Size at which a memtable is written out, bytes; at least 1 MiB.
     pub memtable_bytes: u64,
-    /// Journal size at which the oldest memtables are written out, bytes.
-    pub journal_bytes: u64,
     /// How long the data thread lets writes gather before it commits. Nobody waits for it: answers go out before, and
     /// views and syncs cut it short. The longer, the less is written: the newest version of a row is enough, and what a
     /// range remembers of an entry's outcomes is mostly forgotten again before it got here.
@@ -75,7 +74,6 @@ impl Default for Options {
             overlay_bytes: 64 << 20,
             row_cache_bytes: 64 << 20,
             memtable_bytes: 64 << 20,
-            journal_bytes: 256 << 20,
             gather: Duration::from_millis(500),
         }
     }
@@ -114,7 +112,7 @@ pub struct Pressure {
     pub l0_runs: usize,
     /// What is to be merged.
     pub backlog: Backlog,
-    /// Memtables that wait to be written out; commits stop at 4.
+    /// Unflushed data in memtable sizes while a flush runs, otherwise 0. Commits stall at 4.
     pub sealed_memtables: usize,
 }
 
@@ -130,7 +128,7 @@ impl Engine {
     /// makes up for it. Reads the journal: blocks for as long as that takes.
     pub fn open(dir: &Path, options: Options) -> Result<Engine, OpenError> {
         let opened = opening::open(dir, &options)?;
-        let shared = Arc::new(Shared::new(opened.db, opened.data, &options));
+        let shared = Arc::new(Shared::new(opened.db, &options));
         let committer = Committer::start(shared.clone(), &options, opened.commits, opened.acknowledged);
         let committer = committer.map_err(OpenError::Thread)?;
         Ok(Engine(Arc::new(Inner {
@@ -153,14 +151,14 @@ impl Engine {
         metrics::cache(Cache::Rows, 0, 1);
         let begun = clock::now();
         let stored = shared
-            .data
-            .get(key)
+            .db
+            .get(DATA, key)
             .map_err(|error| self.distrust(error.into()))?;
         if !shared.pace.is_slow() {
             // Else those that fetch see how long it takes: what is read here lies in the cache then.
             shared.pace.note(begun.elapsed());
         }
-        Ok(stored.map(Bytes::from))
+        Ok(stored)
     }
 
     /// Notes an error that says that the database can't be relied upon any more: see [`Engine::failure`].
@@ -205,18 +203,35 @@ impl Engine {
 
     /// What the engine takes. Blocks while its journal is written or synced.
     pub fn usage(&self) -> Usage {
-        let Shared { db, data, .. } = &*self.0.shared;
+        let tables = self.stats().tables;
+        let journal_bytes = self.0.shared.db.journal_bytes().unwrap_or(0);
         Usage {
-            disk_bytes: db.disk_space().unwrap_or(0),
-            journal_bytes: db.journal_disk_space().unwrap_or(0),
-            tables: data.table_count(),
+            disk_bytes: journal_bytes + tables.iter().map(|table| table.bytes).sum::<u64>(),
+            journal_bytes,
+            tables: tables.len(),
         }
+    }
+
+    /// The state of the memtables and SSTs. Never waits for the disk.
+    pub(crate) fn stats(&self) -> Stats {
+        self.0.shared.db.stats(DATA)
+    }
+
+    /// Records removed since the engine was opened.
+    pub(crate) fn removed(&self) -> u64 {
+        self.0.shared.removed.load(Ordering::Relaxed)
+    }
+
+    /// Frees the disk space of all rows that were deleted or overwritten before the call, by
+    /// rewriting every SST. Returns false if there is no space for a copy of the live rows, or if
+    /// the engine has failed.
+    pub(crate) async fn reclaim_space(&self) -> bool {
+        self.persist().await.is_ok() && self.0.shared.db.compact_fully().await.unwrap_or(false)
     }
 
     /// Counts what the tables and their cache did since the last call.
     pub(crate) fn observe(&self) {
-        let Shared { data, tables, .. } = &*self.0.shared;
-        let work = tables.lock().observe(data);
+        let work = self.0.shared.tables.lock().observe(&self.stats());
         work.count();
         metrics::cache(Cache::Blocks, work.blocks_cached, work.blocks_loaded);
     }
@@ -228,13 +243,13 @@ impl Engine {
 
     /// How far behind it is. Never waits for the disk.
     pub fn pressure(&self) -> Pressure {
-        let data = &self.0.shared.data;
+        let stats = self.stats();
         Pressure {
             overlay_bytes: self.0.shared.pending_bytes(),
             overlay_limit: self.0.overlay_bytes,
-            l0_runs: lsm::fjalls(data).map_or(0, |data| data.tree.l0_run_count()),
-            backlog: Backlog::of(data),
-            sealed_memtables: data.sealed_memtable_count(),
+            l0_runs: stats.l0_runs,
+            backlog: Backlog::of(&stats),
+            sealed_memtables: stats.full_memtables,
         }
     }
 

@@ -1,12 +1,14 @@
 //! Opening the database.
 
+use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use holdfast_common::raft::journal::{self, Acknowledged, SEAL_KEY, Seal};
-use holdfast_common::raft::lsm::{self, Database, Keyspace};
+use holdfast_common::raft::lsm::{self, Database};
 
-use super::Options;
 use super::error::OpenError;
+use super::{DATA, Options};
 use crate::damage::Damage;
 
 /// Name of the keyspace.
@@ -14,8 +16,7 @@ const KEYSPACE: &str = "data";
 
 /// An open database.
 pub(super) struct Opened {
-    pub(super) db: Database,
-    pub(super) data: Keyspace,
+    pub(super) db: Arc<dyn Database>,
     /// Batches committed over the life of the directory; all that are left are on disk.
     pub(super) commits: u64,
     /// Where it is noted which of them were known to be.
@@ -28,20 +29,24 @@ pub(super) struct Opened {
 /// seal that every batch carries, and that nothing is missing at the end tells the note of what was synced last.
 pub(super) fn open(dir: &Path, options: &Options) -> Result<Opened, OpenError> {
     journal::check(dir, 1)?.require_intact()?;
-    let refused = |error| OpenError::Refused {
-        path: dir.to_owned(),
-        error,
+    let refused = |error| match error {
+        // A full disk is no reason to advise discarding the directory.
+        fjall::Error::Io(error) if error.kind() == io::ErrorKind::StorageFull => {
+            journal::OpenError::io(dir, error).into()
+        }
+        error => OpenError::Refused {
+            path: dir.to_owned(),
+            error,
+        },
     };
-    let configured = |builder: lsm::Builder| {
-        builder
-            .cache_size(options.cache_bytes)
-            .max_journaling_size(options.journal_bytes.max(64 << 20))
-            .worker_threads(lsm::WORKERS)
-            .manual_journal_persist(true)
+    let options = lsm::Options {
+        keyspaces: vec![(KEYSPACE, None)],
+        cache_bytes: options.cache_bytes,
+        memtable_bytes: options.memtable_bytes.max(1 << 20),
+        compression: true,
     };
-    let db = lsm::open(dir, configured).map_err(refused)?;
-    let data = db.keyspace(KEYSPACE, lsm::bounded_elsewhere).map_err(refused)?;
-    let commits = match data.get(SEAL_KEY).map_err(refused)? {
+    let db = lsm::open(dir, &options).map_err(refused)?;
+    let commits = match db.get(DATA, SEAL_KEY).map_err(refused)? {
         None => 0,
         Some(row) => {
             Seal::decode(&row)
@@ -52,7 +57,6 @@ pub(super) fn open(dir: &Path, options: &Options) -> Result<Opened, OpenError> {
     let acknowledged = Acknowledged::open(dir, commits)?;
     Ok(Opened {
         db,
-        data,
         commits,
         acknowledged,
     })

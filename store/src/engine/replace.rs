@@ -9,15 +9,14 @@ use std::iter::Peekable;
 use std::sync::mpsc;
 
 use bytes::Bytes;
-use fjall::PersistMode;
 use holdfast_common::blocking;
 use holdfast_common::failpoint::{self, Step};
 use tokio::sync::oneshot;
 
-use super::Engine;
 use super::committer::Request;
 use super::error::Error;
 use super::view::View;
+use super::{DATA, Engine};
 use crate::damage::Damage;
 use crate::keys::Interval;
 
@@ -44,21 +43,15 @@ pub(super) async fn run(engine: &Engine, replacement: Replacement) -> Result<(),
 fn write(engine: &Engine, view: View, replacement: Replacement) -> Result<(), Error> {
     let shared = &engine.0.shared;
     let intervals = replacement.intervals.clone();
-    let mut ingestion = shared.data.start_ingestion()?;
+    let mut ingestion = shared.db.ingest(DATA)?;
     for row in merge(&view, replacement)? {
-        // A table's writer keeps keys for the table's index until the table is full. They are copied, since a slice of
-        // what was read would keep all of it: a table's worth of values.
-        match row? {
-            (key, Some(value)) => ingestion.write(&key[..], value)?,
-            (key, None) => ingestion.write_tombstone(&key[..])?,
-        }
+        let (key, value) = row?;
+        ingestion.write(&key, value)?;
     }
     drop(view);
     failpoint::reached(Step::SnapshotStaged);
 
     let _paused = pause(engine)?;
-    // Finishing writes the memtable out, ahead of the journal that backs it.
-    shared.db.persist(PersistMode::SyncData)?;
     // Everything in the intervals has been committed and nothing is being written, so this leaves none of their rows.
     shared.pending.write().forget(&intervals);
     ingestion.finish()?;

@@ -1,9 +1,11 @@
 //! Views: the database at one moment.
 
 use std::fmt;
+use std::ops::Bound;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use holdfast_common::raft::lsm::{self, Keyspace, Readable as _, Snapshot};
+use holdfast_common::raft::lsm::{self, Snapshot};
 use tokio::sync::watch;
 
 use super::error::Error;
@@ -16,25 +18,19 @@ use crate::keys::Interval;
 /// are few, and end when the disk has little left.
 #[derive(Clone)]
 pub struct View {
-    snapshot: Snapshot,
-    data: Keyspace,
+    snapshot: Arc<dyn Snapshot>,
     failure: watch::Sender<Option<Error>>,
 }
 
 impl View {
-    pub(super) fn new(snapshot: Snapshot, data: Keyspace, failure: watch::Sender<Option<Error>>) -> Self {
-        Self {
-            snapshot,
-            data,
-            failure,
-        }
+    pub(super) fn new(snapshot: Arc<dyn Snapshot>, failure: watch::Sender<Option<Error>>) -> Self {
+        Self { snapshot, failure }
     }
 
     /// The value under `key`.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        let stored = self.snapshot.get(&self.data, key);
-        let stored = stored.map_err(|error| super::note(&self.failure, error.into()))?;
-        Ok(stored.map(Bytes::from))
+        let stored = self.snapshot.get(key);
+        stored.map_err(|error| super::note(&self.failure, error.into()))
     }
 
     /// The rows of an interval, in order from either end.
@@ -47,7 +43,9 @@ impl View {
         // An iterator over an inverted interval panics deep inside the database.
         let end = if end < start { start } else { end };
         Rows {
-            rows: self.snapshot.range(&self.data, start..end),
+            rows: self
+                .snapshot
+                .range((Bound::Included(start), Bound::Excluded(end))),
             failure: self.failure.clone(),
         }
     }
@@ -55,7 +53,7 @@ impl View {
 
 impl fmt::Debug for View {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "View({})", self.snapshot.seqno())
+        f.write_str("View")
     }
 }
 
@@ -66,10 +64,8 @@ pub struct Rows {
 }
 
 impl Rows {
-    fn read(&self, guard: lsm::Guard) -> Result<(Bytes, Bytes), Error> {
-        let row = guard.into_inner();
-        let (key, value) = row.map_err(|error| super::note(&self.failure, error.into()))?;
-        Ok((key.into(), value.into()))
+    fn read(&self, row: fjall::Result<(Bytes, Bytes)>) -> Result<(Bytes, Bytes), Error> {
+        row.map_err(|error| super::note(&self.failure, error.into()))
     }
 }
 

@@ -1,16 +1,14 @@
 //! How much of its log a replica keeps. Pure.
 //!
 //! An entry may go once its effects are durable: a *compaction* (what openraft calls building a snapshot; here it syncs
-//! the engine and copies nothing) moves that limit up. Behind it a replica keeps little, because what is kept long enough
-//! to leave the log's memtable is written to tables, and merged, only to be deleted there. A leader keeps more as long as
+//! the engine and copies nothing) moves that limit up. Behind it a replica keeps little, because every
+//! compaction of the log's SSTs rewrites the entries that are still kept. A leader keeps more as long as
 //! somebody needs it:
 //!
 //! * a follower that lags, within bounds; beyond them it gets a snapshot. openraft sends none as long as the follower takes entries, however
 //!   few, and keeps the log for it: beyond a second bound, the [horizon](Retention::horizon), it is sent no more of them;
 //! * a follower that a snapshot is on its way to: the entries written meanwhile must be there when it has arrived, or it
 //!   needs another, and under load never catches up. openraft does not look after that by itself.
-//!
-//! What every replica is known to have is not kept at all once it would have to be written to a table: see [`trim`](crate::trim).
 //!
 //! Bounds are in entries and in bytes, whichever is reached first: one entry may be a megabyte.
 
@@ -49,10 +47,6 @@ const SENT_TIME: Duration = Duration::from_secs(600);
 const PURGE_ENTRIES: LogEntries = log_entries(256, 6);
 /// or for this many bytes.
 const PURGE_BYTES: u64 = 1 << 20;
-/// A log is [trimmed](crate::trim) if it has so many entries: by estimate, fewer cost less to write into a table and merge,
-const TRIM_ENTRIES: LogEntries = log_entries(48, 2);
-/// or so many bytes.
-const TRIM_BYTES: u64 = 32 << 10;
 /// Marks in a trail.
 const MARKS: usize = 64;
 
@@ -155,14 +149,6 @@ impl Retention {
         } else {
             Compaction::No
         }
-    }
-
-    /// Whether it pays to find out what every replica has, and to compact for it.
-    pub(crate) fn is_worth_trimming(&self, log: &LogState) -> bool {
-        let entries = log.applied.saturating_sub(log.purged);
-        // Here what was applied before the first look counts, too.
-        let gone = self.trail.mark_at(log.purged).unwrap_or(0);
-        entries >= TRIM_ENTRIES.get() || (entries > 0 && log.bytes.saturating_sub(gone) >= TRIM_BYTES)
     }
 
     /// The last entry that is kept for nobody, not even for a follower that is being sent entries from before it: it has been too old for

@@ -83,18 +83,6 @@ async fn a_few_large_entries_make_one_due_too() {
 }
 
 #[tokio::test]
-async fn many_entries_or_large_ones_are_worth_trimming() {
-    for (entries, bytes, is_worth) in [(47, ENTRY, false), (48, ENTRY, true), (1, 32 << 10, true)] {
-        let mut log = Log::new();
-        log.apply(entries, bytes, &[]);
-        assert_eq!(log.retention.is_worth_trimming(&log.state), is_worth);
-        log.state.purged = log.state.applied;
-        log.apply(1, ENTRY, &[]);
-        assert!(!log.retention.is_worth_trimming(&log.state));
-    }
-}
-
-#[tokio::test]
 async fn little_is_kept_for_nobody() {
     let mut log = Log::new();
     log.apply(10_000, ENTRY, &[]);

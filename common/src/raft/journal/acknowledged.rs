@@ -10,7 +10,7 @@
 //!
 //! ```text
 //! u64 last batch, u64 xxh3 of it
-//! u64 secret, u64 xxh3 of it; missing where only builds from before there were secrets have written
+//! u64 secret, u64 xxh3 of it
 //! ```
 //!
 //! (integers big endian).
@@ -158,7 +158,7 @@ mod tests {
     #[test]
     fn a_database_that_lost_what_was_acknowledged_is_refused_however_often() {
         let dir = tempfile::tempdir().expect("a directory");
-        // As an earlier build leaves it.
+        // The record with the secret is lost.
         std::fs::write(dir.path().join(FILE), encode(8)).expect("written");
         for _ in 0..2 {
             let refused = Acknowledged::open(dir.path(), 7).expect_err("batch 8 is gone");

@@ -12,10 +12,6 @@ const ITEM: u8 = 2;
 const END: u8 = 3;
 const CLEAR: u8 = 4;
 const MAGIC: [u8; 4] = *b"FJL\x03";
-/// What stands behind the last batch of a journal that was written over another one, before its own id.
-const END_OF_JOURNAL: [u8; 4] = *b"\0END";
-/// What both take.
-pub(super) const END_MARK_BYTES: u64 = 12;
 
 /// Bytes of an item before its key.
 const ITEM_HEADER_BYTES: usize = 21;
@@ -75,21 +71,6 @@ pub(super) fn may_start(cursor: &mut Cursor<'_>) -> io::Result<bool> {
         Err(Flaw::Broken(_)) => Ok(false),
         Err(Flaw::Io(error)) => Err(error),
     }
-}
-
-/// Whether journal `id` says that it ends at the cursor.
-///
-/// Where nothing follows, some of it may be zeroes: it was being cut off when the power went.
-pub(super) fn is_end_of_journal(cursor: &mut Cursor<'_>, id: u64) -> io::Result<bool> {
-    let is_last = cursor.remaining() == END_MARK_BYTES;
-    let mark = END_OF_JOURNAL.into_iter().chain(id.to_le_bytes());
-    let found: Option<[u8; END_MARK_BYTES as usize]> = cursor.take()?;
-    Ok(found.is_some_and(|found| {
-        found
-            .into_iter()
-            .zip(mark)
-            .all(|(found, mark)| found == mark || (is_last && found == 0))
-    }))
 }
 
 fn read_start(cursor: &mut Cursor<'_>) -> Result<(u32, u64), Flaw> {

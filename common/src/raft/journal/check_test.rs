@@ -5,9 +5,8 @@ use tempfile::TempDir;
 
 use super::*;
 
-/// A database as fjall leaves it after `batches` batches of three rows, synced and closed. If they are sealed, it is as builds did it
-/// from before there were secrets.
-pub(super) fn database(batches: u64, sealed: bool, value: &[u8]) -> TempDir {
+/// A database as fjall leaves it after `batches` batches of three rows, synced and closed. Seals use the secret 0.
+fn database(batches: u64, sealed: bool, value: &[u8]) -> TempDir {
     let dir = tempfile::tempdir().expect("a directory");
     let fjall = Database::builder(dir.path()).open().expect("opened");
     let rows = fjall
@@ -39,7 +38,7 @@ fn journal(dir: &Path) -> File {
         .expect("opened")
 }
 
-pub(super) fn content(dir: &Path) -> Vec<u8> {
+fn content(dir: &Path) -> Vec<u8> {
     let mut content = std::fs::read(dir.join("0.jnl")).expect("read");
     content.truncate(
         content

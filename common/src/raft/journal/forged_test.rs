@@ -63,11 +63,8 @@ fn ends(dir: &TempDir, begun: &[u8]) -> Outcome {
 fn a_batch_in_a_value_proves_nothing() {
     let (dir, _, begun) = begun();
     for forged in [batch(FAR, b"key", b"value"), sealed(FAR, FAR - 1)] {
-        // Where the next batch would begin, and in the middle of what the file held before.
-        for before in ["", "the rest of a value"] {
-            let behind = [before.as_bytes(), &forged].concat();
-            assert_eq!(found(&dir, &begun, &behind), ends(&dir, &begun), "{behind:?}");
-        }
+        let behind = [b"the rest of a torn value", &forged[..]].concat();
+        assert_eq!(found(&dir, &begun, &behind), ends(&dir, &begun), "{behind:?}");
     }
 }
 
@@ -79,4 +76,22 @@ fn a_batch_of_the_databases_own_proves_what_was_on_disk_before_it() {
     assert_eq!(found(&dir, &begun, &later(2)), ends(&dir, &begun));
     let lost = found(&dir, &begun, &later(3));
     assert!(matches!(lost, Outcome::Damaged { offset, .. } if offset == begun.len() as u64));
+}
+
+#[test]
+fn many_batch_lookalikes_are_damage_only_if_acknowledged_batches_are_missing() {
+    let (dir, acknowledged, begun) = begun();
+    let mut behind = b"torn".to_vec();
+    for _ in 0..20 {
+        // The start of a batch whose only item spans almost all of the remaining file.
+        behind.extend([1, 1, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0]);
+        behind.extend([0; 10]);
+        behind.extend([100_000_u32.to_le_bytes(); 2].concat());
+    }
+    behind.resize(behind.len() + 101_000, b'.');
+    acknowledged.record(3).expect("recorded");
+    let outcome = found(&dir, &begun, &behind);
+    assert!(matches!(&outcome, Outcome::Damaged { why, .. } if why.contains("too much")));
+    acknowledged.record(2).expect("recorded");
+    assert_eq!(found(&dir, &begun, &behind), ends(&dir, &begun));
 }

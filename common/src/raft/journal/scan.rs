@@ -25,7 +25,7 @@ pub(super) struct Chain {
 pub(super) enum Tail {
     /// In a whole batch, and zeroes at most.
     Whole,
-    /// At `at`, before a batch that was never made durable or what the file held as another journal.
+    /// At `at`, before a batch that was never made durable.
     Torn { at: u64 },
     /// In a batch that had been made durable.
     Damaged { at: u64, why: String },
@@ -62,13 +62,6 @@ impl Chain {
         Ok(())
     }
 
-    /// Whether a whole batch that can't be the next one is none of this journal's: the file held it as another one, or as part of a
-    /// client's value. One of its own in the wrong place is never the work of a crash.
-    fn is_foreign(&self, batch: &Batch) -> bool {
-        let own = batch.seal.filter(|seal| self.known_durable(seal).is_some());
-        own.is_none_or(|seal| Some(seal.commit) <= self.commit)
-    }
-
     /// Whether all that is known to have been acknowledged has been read.
     fn is_complete(&self) -> bool {
         let acknowledged = self.noted.commit;
@@ -81,23 +74,22 @@ impl Chain {
         Some(later.seqno) > self.seqno && durable > Some(self.commit.unwrap_or(0))
     }
 
-    /// The last batch that was known to be on disk when a seal was written, if it is this database's own. Where only builds from
-    /// before there were secrets have written, any seal passes for that.
+    /// The last batch that was durable when the seal was written, if the seal is this database's.
+    /// If the secret is lost, no seal of the database's writer passes.
     fn known_durable(&self, seal: &Seal) -> Option<u64> {
         seal.durable_by(self.noted.secret.unwrap_or(0))
     }
 }
 
-/// Reads journal `id` through. Only the active one may end in a torn batch: before fjall begins the next journal it syncs
-/// this one, and writes down where it ends if the file may hold more.
-pub(super) fn scan(file: &File, id: u64, chain: &mut Chain, is_active: bool) -> io::Result<Tail> {
+/// Reads a journal. Only the active one may end in a torn batch: fjall syncs a journal before it
+/// starts the next.
+pub(super) fn scan(file: &File, chain: &mut Chain, is_active: bool) -> io::Result<Tail> {
     let mut cursor = Cursor::new(file)?;
     loop {
         let at = cursor.position();
         let why = match batch::read(&mut cursor) {
             Ok(batch) => match chain.follow(&batch) {
                 Ok(()) => continue,
-                Err(why) if is_active && chain.is_foreign(&batch) => why,
                 Err(why) => {
                     return Ok(Tail::Damaged {
                         at,
@@ -113,10 +105,6 @@ pub(super) fn scan(file: &File, id: u64, chain: &mut Chain, is_active: bool) -> 
             return Ok(Tail::Whole);
         }
         if !is_active {
-            cursor.seek(at);
-            if batch::is_end_of_journal(&mut cursor, id)? {
-                return Ok(Tail::Torn { at });
-            }
             return Ok(Tail::Damaged {
                 at,
                 why: format!("{why}, in a journal that had been synced"),

@@ -19,7 +19,6 @@ use tokio::runtime::Handle;
 use crate::clock;
 use crate::failpoint::{self, Step};
 use crate::raft::journal::{Acknowledged, SEAL_KEY, Seal};
-use crate::raft::lsm::MemtableBound;
 
 use super::database::{Database, KEYSPACES, Row, Space};
 use super::error::Error;
@@ -28,16 +27,11 @@ use super::keys::{self, GroupId};
 use super::metrics::Metrics;
 use super::news::News;
 use super::queue::{Queue, Taken, Write};
-use super::renewal::Renewal;
 use super::sweep::SweepOrder;
 
 /// How long a simulated disk takes to sync, at least; at most twice as long.
 #[cfg(feature = "simulation")]
 const SIMULATED_SYNC: std::time::Duration = std::time::Duration::from_millis(1);
-
-/// Batches that would fill a memtable, if a simulated disk had any.
-#[cfg(feature = "simulation")]
-const SIMULATED_MEMTABLE: crate::limits::LogEntries = crate::limits::log_entries(20_000, 200);
 
 /// A batch that was written and is not on disk yet.
 struct Batch {
@@ -61,9 +55,6 @@ pub(super) struct Committer {
     pub(super) runtime: Option<Handle>,
     /// Up to where groups were purged since the last sync: after a power cut they may need those entries.
     pub(super) purges: HashMap<GroupId, u64>,
-    pub(super) memtables: [MemtableBound; KEYSPACES],
-    /// None on a simulated disk.
-    pub(super) renewal: Option<Renewal>,
     /// The number of the last batch, for others to see.
     pub(super) commits: Arc<AtomicU64>,
     /// The last batch that is on disk.
@@ -117,9 +108,6 @@ impl Committer {
             self.begin(&writes);
             let committed = match self.commit(&mut writes, &mut rows) {
                 Ok(batch) => {
-                    if batch.commit.is_multiple_of(SIMULATED_MEMTABLE.get()) {
-                        self.memtables[Space::Log as usize].respites().pretend();
-                    }
                     clock::sleep(clock::jittered(SIMULATED_SYNC)).await;
                     self.make_last(&batch)
                 }
@@ -165,9 +153,6 @@ impl Committer {
         keep_last_of_each_key(rows);
         let bytes = rows.iter().map(Row::bytes).sum();
         self.database.commit(rows.drain(..))?;
-        for memtable in &mut self.memtables {
-            memtable.keep()?;
-        }
         failpoint::reached(Step::LogWritten);
         self.metrics.observe_batch(bytes);
         self.commits.store(commit, Ordering::Relaxed);
@@ -198,18 +183,15 @@ impl Committer {
         for (group, last) in self.purges.drain() {
             self.database.forget(group, last);
         }
-        if let Some(renewal) = &mut self.renewal {
-            renewal.synced(started);
-        }
         Ok(())
     }
 
     /// The rows that every batch carries for its own sake, one in each keyspace.
     ///
-    /// Fjall tells by the newest row in a keyspace's tables which journals are done with, and from where on a start reads them again. Entries are
-    /// [left out](super::sweep) of tables; what stays of their batch is its pulse. Without it a start would bring them back, also those of a
-    /// group that was dropped since. And as it comes before all entries, tables overlap: those of a single group would lie side by side, never be
-    /// merged, and keep what is purged.
+    /// fjall uses the newest row in a keyspace's SSTs to decide which WAL files to delete and where
+    /// replay starts. Compactions [drop](super::sweep) entries but keep the pulse row; without it a
+    /// restart would bring the entries back, even those of a dropped group. The row also sorts
+    /// before all entries, so the SSTs of a single group overlap and get compacted.
     fn seal(&self, commit: u64) -> [Row; KEYSPACES] {
         let seal = Seal {
             commit,

@@ -1,26 +1,20 @@
 //! The fjall database under the log: two keyspaces, rows in and out. Only the committer writes.
 
+use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fjall::compaction::filter::Factory;
-use fjall::config::CompressionPolicy;
+use fjall::PersistMode;
 use fjall::util::prefix_to_range;
-use fjall::{CompressionType, KeyspaceCreateOptions, PersistMode};
-use parking_lot::Mutex;
 
 use crate::raft::journal::OpenError;
-use crate::raft::lsm::{self, Guard, Keyspace, OwnedWriteBatch, Readable as _};
+use crate::raft::lsm::{self, Change, GarbageFilter};
 
 use super::Options;
 use super::error::Error;
 use super::keys::{self, GroupId};
 use super::sweep::Garbage;
-
-/// Fjall moves on to the next journal file every 64 MB and, past this total, flushes what keeps the oldest from going, which is the
-/// `raft` keyspace: it fills slowly. Two files at a time, because what is removed at once keeps the disk busy at once.
-const MAX_JOURNAL_BYTES: u64 = 128 * 1024 * 1024;
 
 /// How many keyspaces there are.
 pub(super) const KEYSPACES: usize = 2;
@@ -70,12 +64,8 @@ impl Row {
 
 /// The open database.
 pub(super) struct Database {
-    fjall: lsm::Database,
-    raft: Keyspace,
-    log: Keyspace,
+    pub(super) lsm: Arc<dyn lsm::Database>,
     garbage: Garbage,
-    /// Held while a batch commits and while a snapshot is opened: one opened in the middle of a commit can show half of it.
-    pub(super) commit: Mutex<()>,
     #[cfg(test)]
     pub(super) fail_next_sync: std::sync::atomic::AtomicBool,
 }
@@ -83,61 +73,39 @@ pub(super) struct Database {
 impl Database {
     /// Opens the database in `dir`, whose journal has been checked, or creates it.
     pub(super) fn open(dir: &Path, options: &Options) -> Result<Self, OpenError> {
-        let open = || -> fjall::Result<Self> {
-            let garbage = Garbage::default();
-            let filter: Arc<dyn Factory> = Arc::new(garbage.clone());
-            let of_keyspace = move |name: &str| (name == keys::LOG_KEYSPACE).then(|| Arc::clone(&filter));
-            let fjall = lsm::open(dir, |builder| {
-                builder
-                    .with_compaction_filter_factories(Arc::new(of_keyspace))
-                    .manual_journal_persist(true)
-                    .journal_compression(CompressionType::None)
-                    .max_journaling_size(MAX_JOURNAL_BYTES)
-                    .cache_size(options.block_cache_bytes)
-                    .worker_threads(lsm::WORKERS)
-            })?;
-            let raft = fjall.keyspace(keys::RAFT_KEYSPACE, keyspace_options)?;
-            let log = fjall.keyspace(keys::LOG_KEYSPACE, keyspace_options)?;
-            Ok(Self {
-                fjall,
-                raft,
-                log,
-                garbage,
-                commit: Mutex::new(()),
-                #[cfg(test)]
-                fail_next_sync: false.into(),
-            })
+        let garbage = Garbage::default();
+        let purged = garbage.clone();
+        let is_purged: GarbageFilter = Arc::new(move |key| purged.contains(key));
+        let options = lsm::Options {
+            keyspaces: vec![(keys::RAFT_KEYSPACE, None), (keys::LOG_KEYSPACE, Some(is_purged))],
+            cache_bytes: options.block_cache_bytes,
+            memtable_bytes: options.memtable_bytes,
+            compression: false,
         };
-        open().map_err(|error| OpenError::from_fjall(dir, error))
+        Ok(Self {
+            lsm: lsm::open(dir, &options).map_err(|error| OpenError::from_fjall(dir, error))?,
+            garbage,
+            #[cfg(test)]
+            fail_next_sync: false.into(),
+        })
     }
 
     /// The newest value of a row of the `raft` keyspace.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        Ok(self.raft.get(key)?.map(Bytes::from))
+        Ok(self.lsm.get(Space::Raft as usize, key)?)
     }
 
-    /// The rows of the `raft` keyspace whose keys begin with `prefix`, as they stood between two batches.
+    /// The rows of the `raft` keyspace whose keys begin with `prefix`, as of the last commit.
     pub(super) fn scan(&self, prefix: &[u8]) -> impl Iterator<Item = Result<(Bytes, Bytes), Error>> + use<> {
-        let snapshot = {
-            let _between_commits = self.commit.lock();
-            self.fjall.snapshot()
-        };
-        snapshot.prefix(&self.raft, prefix).map(row)
+        let (start, end) = prefix_to_range(prefix);
+        let range = (start.as_ref().map(|key| &**key), end.as_ref().map(|key| &**key));
+        let rows = self.lsm.snapshot(Space::Raft as usize).range(range);
+        rows.map(|row| Ok(row?))
     }
 
-    /// As [`Database::scan`], but without the wait for a batch that is being written, which is a wait for the disk: a part of that may show.
-    pub(super) fn newest(
-        &self,
-        prefix: &[u8],
-    ) -> impl Iterator<Item = Result<(Bytes, Bytes), Error>> + use<> {
-        self.raft.range(prefix_to_range(prefix)).map(row)
-    }
-
-    /// The newest version of a group's entry, or none. Reads a single block, since the tables' filters say which of them has
-    /// it; in a log that was made without filters, one of each table.
+    /// The newest version of a group's entry, or none. Bloom filters limit this to about one block.
     pub(super) fn entry(&self, group: GroupId, index: u64) -> Result<Option<Bytes>, Error> {
-        let key = keys::entry(group, index);
-        Ok(self.log.get(key.as_slice())?.map(Bytes::from))
+        Ok(self.lsm.get(Space::Log as usize, &keys::entry(group, index))?)
     }
 
     /// A group's entries with indices from `first` to `last`, both inclusive, in order. Reads a block of every table there is before
@@ -148,12 +116,13 @@ impl Database {
         first: u64,
         last: u64,
     ) -> impl Iterator<Item = Result<(u64, Bytes), Error>> + use<> {
-        self.log
-            .range(keys::entries(group, first, last))
-            .map(move |guard| {
-                let (key, value) = row(guard)?;
-                Ok((index_of(group, &key)?, value))
-            })
+        let (first, last) = keys::entries(group, first, last).into_inner();
+        let range = (Bound::Included(&first[..]), Bound::Included(&last[..]));
+        let rows = self.lsm.snapshot(Space::Log as usize).range(range);
+        rows.map(move |row| {
+            let (key, value) = row?;
+            Ok((index_of(group, &key)?, value))
+        })
     }
 
     /// The indices of a group's entries, as [`Database::entries`] would give them.
@@ -163,44 +132,39 @@ impl Database {
         first: u64,
         last: u64,
     ) -> impl Iterator<Item = Result<u64, Error>> + use<> {
-        self.log
-            .range(keys::entries(group, first, last))
-            .map(move |guard| index_of(group, &guard.key()?))
+        self.entries(group, first, last).map(|entry| Ok(entry?.0))
     }
 
-    /// Has a group's entries up to `last`, inclusive, left out of all tables that are written from now on. The group's purge of them has to be
-    /// on disk: what is left out may be gone before anything else is.
+    /// Lets compactions drop a group's entries up to `last`, inclusive. The purge must be durable
+    /// first, because the entries may disappear from disk at any time.
     pub(super) fn forget(&self, group: GroupId, last: u64) {
         self.garbage.add(group, last);
         #[cfg(feature = "simulation")]
-        self.log.forget(&keys::entries(group, 0, last));
+        self.lsm.forget(
+            Space::Log as usize,
+            &keys::entry(group, 0),
+            &keys::entry(group, last),
+        );
     }
 
-    /// Has nothing of a group left out of tables any more.
+    /// Stops compactions from dropping a group's entries.
     pub(super) fn forget_nothing(&self, group: GroupId) {
         self.garbage.remove(group);
     }
 
     /// The sequence number that fjall will give out next.
     pub(super) fn next_seqno(&self) -> u64 {
-        self.fjall.seqno()
+        self.lsm.seqno()
     }
 
     /// Commits the rows as one batch, which is not durable yet. No key may occur twice.
     pub(super) fn commit(&self, rows: impl ExactSizeIterator<Item = Row>) -> Result<(), Error> {
-        let mut batch = OwnedWriteBatch::with_capacity(self.fjall.clone(), rows.len());
-        for Row { space, key, value } in rows {
-            let keyspace = match space {
-                Space::Raft => &self.raft,
-                Space::Log => &self.log,
-            };
-            match value {
-                Some(value) => batch.insert(keyspace, key, value),
-                None => batch.remove(keyspace, key),
-            }
-        }
-        let _no_snapshot = self.commit.lock();
-        Ok(batch.commit()?)
+        let change = |Row { space, key, value }| Change {
+            keyspace: space as usize,
+            key,
+            value,
+        };
+        Ok(self.lsm.commit(rows.map(change).collect())?)
     }
 
     /// Makes every batch so far survive a crash of the machine.
@@ -209,43 +173,18 @@ impl Database {
         if self.fail_next_sync.load(std::sync::atomic::Ordering::Relaxed) {
             return Err(Error::Failed("made to fail".to_owned()));
         }
-        Ok(self.fjall.persist(PersistMode::SyncData)?)
+        Ok(self.lsm.persist(PersistMode::SyncData)?)
     }
 
     /// Makes every batch so far survive a crash of the process.
     pub(super) fn flush(&self) -> Result<(), Error> {
-        Ok(self.fjall.persist(PersistMode::Buffer)?)
+        Ok(self.lsm.persist(PersistMode::Buffer)?)
     }
 
-    /// The keyspaces, in the order of [`Space`].
-    pub(super) fn keyspaces(&self) -> [&Keyspace; 2] {
-        [&self.raft, &self.log]
+    /// The state of the keyspaces, in the order of [`Space`].
+    pub(super) fn stats(&self) -> [lsm::Stats; KEYSPACES] {
+        std::array::from_fn(|keyspace| self.lsm.stats(keyspace))
     }
-
-    /// Fjall itself, unless it is simulated.
-    pub(super) fn fjalls(&self) -> Option<fjall::Database> {
-        lsm::fjalls_database(&self.fjall).cloned()
-    }
-
-    /// Writes a keyspace's rows into a table now.
-    #[cfg(test)]
-    pub(super) fn rotate(&self) -> fjall::Result<()> {
-        self.raft.rotate_memtable_and_wait()?;
-        self.log.rotate_memtable_and_wait()
-    }
-
-    /// Merges all tables of entries now.
-    #[cfg(test)]
-    pub(super) fn merge(&self) -> fjall::Result<()> {
-        lsm::fjalls(&self.log).map_or(Ok(()), fjall::Keyspace::major_compact)
-    }
-}
-
-fn keyspace_options() -> KeyspaceCreateOptions {
-    // Leveled compaction, the default, is the only one that is safe here: FIFO loses logs.
-    lsm::bounded_elsewhere()
-        .manual_journal_persist(true)
-        .data_block_compression_policy(CompressionPolicy::disabled())
 }
 
 fn index_of(group: GroupId, key: &[u8]) -> Result<u64, Error> {
@@ -253,9 +192,4 @@ fn index_of(group: GroupId, key: &[u8]) -> Result<u64, Error> {
         group,
         what: "a key has no index".to_owned(),
     })
-}
-
-fn row(guard: Guard) -> Result<(Bytes, Bytes), Error> {
-    let (key, value) = guard.into_inner()?;
-    Ok((key.into(), value.into()))
 }

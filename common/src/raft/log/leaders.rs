@@ -6,16 +6,15 @@
 
 use crate::raft::types::LogId;
 
-/// The first entry of each leader, in order. What lies before the first of them is not known: a log that an older build
-/// wrote has none until a replica starts on it, and what it finds then is stored when the leader changes next.
+/// The first entry of each leader, in order. Entries before the first of them are not covered.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Leaders(Vec<LogId>);
 
 impl Leaders {
     /// What was noted of a log that ends in `last`.
     ///
-    /// The note may be of entries that are gone, or an older build may have appended without one. But two logs that have the
-    /// same leader's entry agree in all that is before it, so the note holds up to the leader of the last entry.
+    /// The note may describe truncated entries. Two logs that share an entry agree on everything
+    /// before it, so the note is valid up to the leader of the last entry.
     pub(super) fn of_log(mut noted: Vec<LogId>, last: LogId) -> Self {
         while noted
             .pop_if(|begin| begin.leader_id != last.leader_id || begin.index > last.index)

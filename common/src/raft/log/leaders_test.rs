@@ -53,14 +53,14 @@ proptest! {
         let was = noted(&log).begins().to_vec();
         let leaders = Leaders::of_log(was.clone(), last);
         prop_assert_eq!(leaders.last_of_each(kept[0], last), Some(walked(kept)));
-        // Entries of a leader that the note does not know, as an older build appends them.
+        // Entries of a leader that the note does not know.
         let unknown = id(log[log.len() - 1].leader_id.term + 1 + then, last.index + 1);
         prop_assert_eq!(Leaders::of_log(was, unknown), Leaders::default());
     }
 }
 
 #[test]
-fn what_an_older_build_wrote_is_not_known_until_it_is_purged() {
+fn entries_before_the_first_noted_leader_are_unknown() {
     let mut leaders = Leaders::default();
     assert!(leaders.append(id(4, 20), 10));
     assert!(!leaders.append(id(4, 21), 10));

@@ -10,15 +10,13 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-use crate::clock;
 use crate::raft::journal::{self, Acknowledged, SEAL_KEY, Seal};
-use crate::raft::lsm::MemtableBound;
 use crate::raft::tables::TableWatch;
 use crate::raft::types::{Entry, LogId};
 
 use super::cache::Budget;
 use super::committer::Committer;
-use super::database::{Database, KEYSPACES, Space};
+use super::database::{Database, KEYSPACES};
 use super::error::Error;
 use super::footprint::Footprint;
 use super::health::Health;
@@ -28,7 +26,6 @@ use super::metrics::Metrics;
 use super::queue::Queue;
 use super::reader::READERS;
 use super::records::{self, Malformed};
-use super::renewal::Renewal;
 use super::state::State;
 use super::{Known, OpenError, Options, Shared, format};
 
@@ -58,11 +55,7 @@ pub(super) fn open(dir: &Path, options: Options) -> Result<Opened, OpenError> {
     let health = Arc::new(Health::new());
     let commits = Arc::new(AtomicU64::new(last));
     let metrics = Metrics::new();
-    let tables = database.keyspaces().map(TableWatch::new);
-    let memtables = database
-        .keyspaces()
-        .map(|keyspace| MemtableBound::new(keyspace, options.memtable_bytes));
-    let respites = memtables[Space::Log as usize].respites();
+    let tables = database.stats().each_ref().map(TableWatch::new);
     let committer = Committer {
         database: Arc::clone(&database),
         queue: Arc::clone(&queue),
@@ -71,10 +64,6 @@ pub(super) fn open(dir: &Path, options: Options) -> Result<Opened, OpenError> {
         metrics: metrics.clone(),
         runtime,
         purges: HashMap::new(),
-        memtables,
-        renewal: database
-            .fjalls()
-            .map(|fjall| Renewal::new(fjall, dir, clock::now())),
         commits: Arc::clone(&commits),
         durable: last,
     };
@@ -87,7 +76,6 @@ pub(super) fn open(dir: &Path, options: Options) -> Result<Opened, OpenError> {
         commits,
         footprint: Footprint::new(dir, metrics),
         tables: Mutex::new(tables),
-        respites,
         readers: Arc::new(Semaphore::new(READERS as usize)),
     };
     let stored = shared.load_all().map_err(|error| damaged(error.to_string()))?;

@@ -32,7 +32,6 @@ mod progress;
 mod queue;
 mod reader;
 pub mod records;
-mod renewal;
 mod state;
 mod sweep;
 mod worker;
@@ -48,10 +47,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, oneshot, watch};
 
 use crate::ids::{RangeId, ReplicaId};
-use crate::raft::lsm::{Respite, Respites};
 use crate::raft::tables::TableWatch;
 use crate::raft::types::{Entry, LogId, Vote};
 
@@ -84,7 +82,7 @@ const DROP_CHUNK: usize = 1024;
 pub struct Options {
     /// Fjall's cache of table blocks, bytes.
     pub block_cache_bytes: u64,
-    /// A keyspace writes a table each time so much has come together, bytes; up to four such wait before commits stall.
+    /// Size at which a memtable is flushed, in bytes. Commits stall at four times as much.
     pub memtable_bytes: u64,
     /// Newest entries kept in memory for each group, bytes.
     pub group_cache_bytes: usize,
@@ -149,7 +147,6 @@ struct Shared {
     commits: Arc<AtomicU64>,
     footprint: Arc<Footprint>,
     tables: Mutex<[TableWatch; 2]>,
-    respites: Respites,
     /// One for each read that may be under way on a thread of its own.
     readers: Arc<Semaphore>,
 }
@@ -277,10 +274,10 @@ impl LogEngine {
         self.shared.database.get(&keys::local(key))
     }
 
-    /// The local records whose keys begin with `prefix`, in order of key. It waits for no commit, and may show a part of one that is under way.
+    /// The local records whose keys begin with `prefix`, in order of key. Never waits for a commit.
     pub fn local_scan(&self, prefix: &[u8]) -> Result<Vec<(Bytes, Bytes)>, Error> {
         self.shared.health.check()?;
-        let rows = self.shared.database.newest(&keys::local(prefix));
+        let rows = self.shared.database.scan(&keys::local(prefix));
         rows.map(|row| {
             let (key, value) = row?;
             let own = keys::local_of(&key).map_or_else(Bytes::new, |own| key.slice_ref(own));
@@ -324,10 +321,11 @@ impl LogEngine {
         self.shared.write(Vec::new(), true, None).await
     }
 
-    /// Has each memtable of entries wait for the receiver before it is written out. What is purged meanwhile, and [synced](Self::sync), never
-    /// reaches a table. For one receiver at a time.
-    pub fn respites(&self) -> mpsc::Receiver<Respite> {
-        self.shared.respites.subscribe()
+    /// Frees the disk space of purged entries by flushing and compacting the whole log. Returns
+    /// false if the disk has too little space for that, or if the log has failed.
+    pub async fn reclaim_space(&self) -> bool {
+        // Compactions drop entries only once their purge is durable.
+        self.sync().await.is_ok() && self.shared.database.lsm.compact_fully().await.unwrap_or(false)
     }
 
     /// Becomes the first error when a write, an fsync or a read fails. The process must exit then.
@@ -345,11 +343,12 @@ impl LogEngine {
     pub fn hang(&self, longest: Duration) -> impl Sized + use<> {
         let (begun, has_begun) = std::sync::mpsc::channel::<()>();
         let (end, has_ended) = std::sync::mpsc::channel::<()>();
-        let fjall = self.shared.database.fjalls();
+        let database = Arc::clone(&self.shared.database.lsm);
         std::thread::spawn(move || {
-            let _journal = fjall.as_ref().map(fjall::Database::hold_journal);
-            drop(begun);
-            has_ended.recv_timeout(longest).ok();
+            database.block_writes(&mut || {
+                begun.send(()).ok();
+                has_ended.recv_timeout(longest).ok();
+            });
         });
         has_begun.recv().ok();
         end
@@ -365,8 +364,8 @@ impl LogEngine {
     pub fn observe(&self) {
         self.shared.footprint.measure();
         let mut watches = self.shared.tables.lock();
-        for (watch, keyspace) in watches.iter_mut().zip(self.shared.database.keyspaces()) {
-            watch.observe(keyspace).count();
+        for (watch, stats) in watches.iter_mut().zip(self.shared.database.stats()) {
+            watch.observe(&stats).count();
         }
     }
 

@@ -1,19 +1,17 @@
-//! Has purged entries swept out without a write for each.
+//! Removes purged entries without writing a tombstone for each.
 //!
-//! A purge takes effect with one row, the group's new bounds. Nobody deletes the entries below: once that row is on disk, whoever writes a
-//! memtable out or merges tables leaves them out. What may come back is an entry that was written over, below the bounds, where nobody reads.
+//! A purge writes one row, the group's new bounds. Once that row is durable, compactions drop the
+//! entries below the bounds. This can expose an overwritten entry, but only below the bounds, where
+//! no reader looks.
 //!
-//! Tombstones are not left out, and no start reads a journal again for what was (see the committer's `seal`). So what reads as absent stays
-//! absent, [`LogEngine::drop_group`](super::LogEngine::drop_group) deletes the rest, and a group that begins anew under the same ids meets
-//! nothing of the old one.
+//! The filter never drops tombstones, and recovery does not replay flushed entries (see the
+//! committer's `seal`). So an absent entry stays absent,
+//! [`LogEngine::drop_group`](super::LogEngine::drop_group) deletes the rest, and a new group with
+//! the same IDs sees nothing of the old one.
 
 use std::collections::HashMap;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
-use fjall::compaction::filter::{
-    CompactionFilter, CompactionFilterResult, Context, Factory, ItemAccessor, Verdict,
-};
 use parking_lot::RwLock;
 
 use super::keys::{self, GroupId};
@@ -27,10 +25,9 @@ pub(super) enum SweepOrder {
     Cancel(GroupId),
 }
 
-/// Which entries nobody will read again: for each group, those up to an index, inclusive. Clones share it. That a panic elsewhere does no harm
-/// to it is what lsm-tree wants to be told.
+/// Which entries nobody will read again: for each group, those up to an index, inclusive. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Garbage(Arc<AssertUnwindSafe<RwLock<HashMap<GroupId, u64>>>>);
+pub(super) struct Garbage(Arc<RwLock<HashMap<GroupId, u64>>>);
 
 impl Garbage {
     pub(super) fn add(&self, group: GroupId, last: u64) {
@@ -40,34 +37,13 @@ impl Garbage {
     pub(super) fn remove(&self, group: GroupId) {
         self.0.write().remove(&group);
     }
-}
 
-/// For memtables that are written out.
-impl Factory for Garbage {
-    fn name(&self) -> &str {
-        "purged entries"
-    }
-
-    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(self.clone())
-    }
-
-    fn forgets(&self, key: &[u8]) -> bool {
+    /// True if `key` is the key of a purged entry.
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
         let Some((group, index)) = keys::entry_of(key) else {
             return false;
         };
         self.0.read().get(&group).is_some_and(|last| index <= *last)
-    }
-}
-
-/// For tables that are merged.
-impl CompactionFilter for Garbage {
-    fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
-        Ok(if self.forgets(item.key()) {
-            Verdict::Destroy
-        } else {
-            Verdict::Keep
-        })
     }
 }
 
@@ -85,9 +61,9 @@ mod tests {
         let garbage = Garbage::default();
         garbage.add(group(1), 4);
         garbage.add(group(1), 7);
-        let forgotten = |replica, index| garbage.forgets(&keys::entry(group(replica), index));
+        let forgotten = |replica, index| garbage.contains(&keys::entry(group(replica), index));
         assert!(forgotten(1, 0) && forgotten(1, 7) && !forgotten(1, 8) && !forgotten(2, 7));
-        assert!(!garbage.forgets(keys::PULSE));
+        assert!(!garbage.contains(keys::PULSE));
         garbage.remove(group(1));
         assert!(!forgotten(1, 0));
     }

@@ -3,9 +3,7 @@
 //! Memtables become tables of level 0. The others are filled from the last one up, so the sizes that they are kept to count from the first of them that has
 //! anything.
 
-use fjall::AbstractTree as _;
-
-use crate::raft::lsm::{self, Keyspace};
+use crate::raft::lsm::{LEVELS, Stats};
 
 /// Tables in level 0 from which on they are merged.
 const L0_TABLES: usize = 4;
@@ -26,13 +24,13 @@ pub struct Backlog {
 impl Backlog {
     /// Of the tables that there are now. None on a simulated disk.
     #[must_use]
-    pub fn of(keyspace: &Keyspace) -> Self {
-        let Some(keyspace) = lsm::fjalls(keyspace) else {
-            return Self::default();
-        };
-        let version = keyspace.tree.current_version();
-        let levels: Vec<_> = version.iter_levels().map(|level| level.size()).collect();
-        Self::reckon(version.l0().table_count(), &levels)
+    pub fn of(stats: &Stats) -> Self {
+        let mut levels = [0; LEVELS];
+        for table in &stats.tables {
+            levels[table.level] += table.bytes;
+        }
+        let l0_tables = stats.tables.iter().filter(|table| table.level == 0).count();
+        Self::reckon(l0_tables, &levels)
     }
 
     /// By the tables in level 0, and the bytes in each level.

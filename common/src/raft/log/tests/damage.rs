@@ -27,7 +27,7 @@ async fn original() -> TempDir {
         append_range(&mut log, 2, 30..=59).await;
         log.purge(id(1, PURGED)).await.expect("purged");
         if n == 1 {
-            engine.shared.database.rotate().expect("flushed");
+            engine.shared.database.lsm.flush().expect("flushed");
         }
         for index in 60..=LAST {
             append(&mut log, vec![entry_of(2, index, (index % 5 * 3000) as usize)]).await;

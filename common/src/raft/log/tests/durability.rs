@@ -32,7 +32,7 @@ async fn every_crash_copy_holds_what_was_acknowledged() {
                 append_range(&mut log, term, first + 21..=first + 25).await;
             }
             3 => {
-                engine.shared.database.rotate().expect("flushed");
+                engine.shared.database.lsm.flush().expect("flushed");
                 log.save_vote(&Vote::new(term, ReplicaId(round)))
                     .await
                     .expect("saved");
@@ -73,7 +73,7 @@ async fn a_log_goes_on_after_each_of_many_crashes() {
         assert_eq!(end, life * 30, "life {life}");
         append_range(&mut log, life + 1, end..=end + 29).await;
         if life % 3 == 2 {
-            engine.shared.database.rotate().expect("flushed");
+            engine.shared.database.lsm.flush().expect("flushed");
         }
         // Never closed: the next life finds what a crash leaves.
         dir = crash_copy(dir.path());
@@ -141,8 +141,8 @@ async fn the_size_of_memtables_is_that_of_the_last_opening() {
         append(&mut log, vec![entry_of(1, 0, 100 << 10)]).await;
         drop(log);
         engine.close().await;
-        let [_, entries] = database.keyspaces();
-        let written = entries.table_count() + entries.sealed_memtable_count();
+        let [_, entries] = database.stats();
+        let written = entries.tables.len() + entries.full_memtables;
         assert_eq!(written > 0, is_written_out, "with {memtable_bytes} bytes");
     }
 }

@@ -84,7 +84,7 @@ fn a_batch_that_does_not_come_to_an_end_shows() {
     let engine = open(dir.path());
     let mut log = group(&engine, 1);
     let progress = engine.progress();
-    let held = engine.shared.database.commit.lock();
+    let held = engine.hang(Duration::from_secs(60));
     let appended = block_on(begin_append(&mut log, vec![entry(1, 0)]));
     while progress.held_up_for(clock::now()).is_zero() {
         std::thread::yield_now();
@@ -102,7 +102,7 @@ fn a_log_with_nothing_to_write_finds_out_whether_it_could() {
     block_on(engine.sync()).expect("synced");
     assert!(engine.commits() > commits);
 
-    let held = engine.shared.database.commit.lock();
+    let held = engine.hang(Duration::from_secs(60));
     let mut synced = Box::pin(engine.sync());
     assert_eq!((&mut synced).now_or_never(), None);
     drop(held);
@@ -143,7 +143,7 @@ async fn who_only_looks_does_not_wait_for_a_disk_that_hangs() {
     let mut log = group(&engine, 1);
     let appended = begin_append(&mut log, vec![entry(1, 0)]).await;
     let asked = clock::now();
-    while !engine.shared.database.commit.is_locked() {
+    while engine.progress().held_up_for(clock::now()).is_zero() {
         clock::sleep(Duration::from_millis(1)).await;
     }
 

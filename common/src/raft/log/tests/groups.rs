@@ -26,7 +26,7 @@ async fn the_end_of_a_log_of_any_length_is_found_again() {
             log.truncate_after(Some(id(1, last))).await.expect("truncated");
         }
         if length == 20 {
-            engine.shared.database.rotate().expect("flushed");
+            engine.shared.database.lsm.flush().expect("flushed");
         }
     }
     drop(engine);
@@ -153,7 +153,7 @@ async fn a_truncated_index_stays_away_through_tables_and_restarts() {
     let mut log = group(&engine, 1);
     for term in 1..=6 {
         append_range(&mut log, term, 0..=50).await;
-        engine.shared.database.rotate().expect("flushed");
+        engine.shared.database.lsm.flush().expect("flushed");
         log.truncate_after(None).await.expect("truncated");
     }
     append_range(&mut log, 9, 0..=3).await;
@@ -191,7 +191,7 @@ async fn the_last_entry_of_each_leader_is_told_after_a_restart_noted_or_not() {
         let mut log = group(&engine, 1);
         let told = log.get_key_log_ids(id(1, 3)..=id(4, 20)).await;
         assert_eq!(told.expect("readable"), expected);
-        // As an older build leaves it.
+        // Without the row, the entries are searched.
         let without = vec![Row::raft(&row, None)];
         engine.shared.write(without, true, None).await.expect("written");
     }

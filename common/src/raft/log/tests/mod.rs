@@ -6,8 +6,6 @@ mod failure;
 mod groups;
 mod purging;
 mod reading;
-mod renewal;
-mod respites;
 mod suite;
 
 use std::fs;

@@ -1,0 +1,443 @@
+//! The [`Database`] on fjall: commits, memtable sealing and write stalls.
+//!
+//! fjall runs with one worker, which rotates the WAL and flushes memtables. Its size limits are
+//! disabled, so only this module seals memtables, under three rules:
+//!
+//! * The WAL is synced before a memtable is sealed, with no commit in between. An SST therefore
+//!   never holds a batch that a power failure could remove from the WAL.
+//! * A keyspace has at most one sealed memtable, and commits wait here while level 0 is full. They
+//!   never reach fjall's stall loops, which do not end if the worker has failed.
+//! * While a flush is pending, each commit syncs the WAL itself. The worker syncs the WAL before it
+//!   flushes, and Linux reports a write error only once. If the worker consumed the error for one
+//!   of our batches, our own fsync would succeed and the lost batch would be acknowledged.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+use std::{io, mem};
+
+use bytes::Bytes;
+use fjall::config::CompressionPolicy;
+use fjall::{CompressionType, Error, KeyspaceCreateOptions, OwnedWriteBatch, PersistMode, Result, SeqNo};
+use lsm_tree::AnyIngestion;
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use tokio::sync::oneshot;
+
+use super::compaction::{self, Control};
+use super::keyspace::Keyspace;
+use super::{Change, Database, Ingestion, KeyspaceId, Options, Snapshot, Stats};
+
+/// Interval at which a running flush is polled; fjall has no completion callback.
+const FLUSH_POLL: Duration = Duration::from_millis(5);
+
+/// Interval at which versions that readers still use are checked again.
+const CLEANUP_POLL: Duration = Duration::from_millis(500);
+
+/// Number of WAL files at which all keyspaces are flushed together. A keyspace that fills slowly
+/// would otherwise keep old files from being deleted.
+const MAX_JOURNALS: usize = 3;
+
+/// Upper bound for the memtable size, in bytes. It bounds the WAL that a restart replays.
+const MAX_MEMTABLE_BYTES: u64 = 1 << 30;
+
+/// An open fjall database and its background threads.
+pub(super) struct Fjall {
+    pub(super) shared: Arc<Shared>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+/// State shared with the background threads. Lock order: `writer`, `signals`, a keyspace's locks.
+pub(super) struct Shared {
+    pub(super) keyspaces: Vec<Keyspace>,
+    db: fjall::Database,
+    writer: Mutex<Writer>,
+    pub(super) signals: Mutex<Signals>,
+    /// Notified when `signals` or the version of a keyspace changes.
+    pub(super) changed: Condvar,
+    pub(super) control: Arc<Control>,
+}
+
+/// Held to write or sync the WAL and to seal a memtable.
+#[derive(Default)]
+struct Writer {
+    has_unsynced: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Signals {
+    has_failed: bool,
+    /// The first failure, until a caller has received it.
+    cause: Option<Error>,
+    pub(super) needs_compaction: bool,
+    needs_cleanup: bool,
+    pub(super) full_compaction: Option<oneshot::Sender<bool>>,
+}
+
+impl Signals {
+    fn check(&mut self) -> Result<()> {
+        if self.has_failed {
+            return Err(self.cause.take().unwrap_or(Error::Poisoned));
+        }
+        Ok(())
+    }
+}
+
+impl Fjall {
+    pub(super) fn open(dir: &Path, options: &Options) -> Result<Self> {
+        let control = Arc::new(Control::new(dir));
+        let mut builder = fjall::Database::builder(dir)
+            .cache_size(options.cache_bytes)
+            .worker_threads(1)
+            .manual_journal_persist(true)
+            .max_journaling_size(u64::MAX)
+            .with_compaction_filter_factories(compaction::filters(&control, options));
+        let mut create = KeyspaceCreateOptions::default()
+            .max_memtable_size(u64::MAX)
+            .compaction_strategy(compaction::disabled());
+        if !options.compression {
+            builder = builder.journal_compression(CompressionType::None);
+            create = create.data_block_compression_policy(CompressionPolicy::disabled());
+        }
+        let db = builder.open()?;
+        let mut keyspaces = Vec::new();
+        for (name, filter) in &options.keyspaces {
+            let inner = db.keyspace(name, || create.clone())?;
+            // A version can only refer to sealed memtables that it has seen as active ones.
+            while inner.sealed_memtable_count() > 0 {
+                check_worker(&db, &control)?;
+                thread::park_timeout(FLUSH_POLL);
+            }
+            let memtable_bytes = options.memtable_bytes.min(MAX_MEMTABLE_BYTES);
+            keyspaces.push(Keyspace::new(
+                inner,
+                filter.is_some(),
+                memtable_bytes,
+                db.seqno(),
+            )?);
+        }
+        let shared = Arc::new(Shared {
+            keyspaces,
+            db,
+            writer: Mutex::default(),
+            signals: Mutex::default(),
+            changed: Condvar::new(),
+            control,
+        });
+        shared.signal(|signals| signals.needs_compaction = true);
+        let mut database = Self {
+            shared,
+            threads: Vec::new(),
+        };
+        database.spawn("lsm-monitor", Shared::monitor)?;
+        database.spawn("lsm-compaction", compaction::run)?;
+        Ok(database)
+    }
+
+    fn spawn(&mut self, name: &str, work: fn(&Shared) -> Result<()>) -> io::Result<()> {
+        let shared = Arc::clone(&self.shared);
+        let thread = thread::Builder::new().name(name.to_owned()).spawn(move || {
+            let outcome = catch_unwind(AssertUnwindSafe(|| work(&shared)));
+            if let Err(error) = outcome.unwrap_or(Err(Error::Poisoned)) {
+                tracing::error!(%error, "background flush or compaction failed; writes will fail");
+                shared.fail(Some(error));
+            }
+        })?;
+        self.threads.push(thread);
+        Ok(())
+    }
+}
+
+impl Drop for Fjall {
+    fn drop(&mut self) {
+        self.shared.signal(|_| self.shared.control.stop());
+        for thread in self.threads.drain(..) {
+            // The thread has caught and reported any panic.
+            let _ = thread.join();
+        }
+    }
+}
+
+/// Fails if fjall's worker has failed. fjall does not keep the cause, so a full disk is inferred.
+fn check_worker(db: &fjall::Database, control: &Control) -> Result<()> {
+    db.persist(PersistMode::Buffer).map_err(|error| match error {
+        Error::Poisoned if !control.has_space(0) => io::Error::from(io::ErrorKind::StorageFull).into(),
+        error => error,
+    })
+}
+
+impl Shared {
+    fn signal(&self, change: impl FnOnce(&mut Signals)) {
+        change(&mut self.signals.lock());
+        self.changed.notify_all();
+    }
+
+    /// Fails all current and future writes and ends the background threads.
+    fn fail(&self, cause: Option<Error>) {
+        self.signal(|signals| {
+            if !mem::replace(&mut signals.has_failed, true) {
+                signals.cause = cause;
+            }
+            signals.full_compaction = None;
+            self.control.stop();
+        });
+    }
+
+    /// Blocks while `condition` holds. Fails if the database has failed or is being dropped.
+    fn wait_while(&self, condition: impl Fn() -> bool) -> Result<()> {
+        let mut signals = self.signals.lock();
+        while condition() && !self.control.is_stopped() {
+            self.changed.wait(&mut signals);
+        }
+        signals.check()?;
+        if self.control.is_stopped() {
+            return Err(io::Error::from(io::ErrorKind::Interrupted).into());
+        }
+        Ok(())
+    }
+
+    /// Calls [`Keyspace::update`] and wakes the threads that depend on the version.
+    pub(super) fn update(
+        &self,
+        keyspace: &Keyspace,
+        change: impl FnOnce() -> Result<Option<SeqNo>>,
+    ) -> Result<()> {
+        // Without the new version, readers would miss later commits.
+        keyspace.update(change).inspect_err(|_| self.fail(None))?;
+        self.signal(|signals| (signals.needs_compaction, signals.needs_cleanup) = (true, true));
+        Ok(())
+    }
+
+    /// Calls [`Keyspace::end_job`] and schedules the cleanup.
+    pub(super) fn end_job(&self, keyspace: &Keyspace, may_leave_orphans: bool) {
+        keyspace.end_job(may_leave_orphans);
+        self.signal(|signals| signals.needs_cleanup = true);
+    }
+
+    fn is_flushing(&self) -> bool {
+        self.keyspaces.iter().any(Keyspace::is_flushing)
+    }
+
+    /// Locks the writer once no keyspace is stalled. The compaction thread takes the same lock, so
+    /// the wait happens without it.
+    fn admit(&self) -> Result<MutexGuard<'_, Writer>> {
+        let is_stalled = || self.keyspaces.iter().any(Keyspace::is_stalled);
+        loop {
+            self.wait_while(is_stalled)?;
+            let writer = self.writer.lock();
+            if !is_stalled() {
+                return Ok(writer);
+            }
+        }
+    }
+
+    fn sync(&self, writer: &mut Writer, mode: PersistMode) -> Result<()> {
+        if writer.has_unsynced {
+            self.db.persist(mode)?;
+            writer.has_unsynced = mode == PersistMode::Buffer;
+        }
+        Ok(())
+    }
+
+    /// Seals the active memtable, which starts its flush. Returns false, and does nothing, if the
+    /// previous flush is still running or the SST may not fit on the disk: a failed flush is fatal.
+    fn seal(&self, writer: &mut Writer, keyspace: &Keyspace) -> Result<bool> {
+        let bytes = keyspace.version().active.size();
+        if keyspace.is_flushing() || (bytes > 0 && !self.control.has_space(bytes)) {
+            return Ok(false);
+        }
+        self.sync(writer, PersistMode::SyncData)?;
+        self.update(keyspace, || keyspace.inner.rotate_memtable().map(|_| None))?;
+        Ok(true)
+    }
+
+    /// Seals all memtables. Returns false if one does not fit on the disk.
+    fn seal_all(&self, writer: &mut Writer) -> Result<bool> {
+        self.wait_while(|| self.is_flushing())?;
+        let mut is_sealed = true;
+        for keyspace in &self.keyspaces {
+            is_sealed &= self.seal(writer, keyspace)?;
+        }
+        Ok(is_sealed)
+    }
+
+    pub(super) fn flush(&self) -> Result<bool> {
+        // Most of the wait for an earlier flush happens here, where it does not block commits.
+        self.wait_while(|| self.is_flushing())?;
+        let mut writer = self.writer.lock();
+        let is_sealed = self.seal_all(&mut writer)?;
+        // Later commits may seal further memtables, which are not waited for.
+        let active = |keyspace: &Keyspace| keyspace.version().active.id();
+        let active: Vec<_> = self.keyspaces.iter().map(active).collect();
+        drop(writer);
+        for (keyspace, active) in self.keyspaces.iter().zip(active) {
+            self.wait_while(|| keyspace.is_flushing() && keyspace.version().active.id() == active)?;
+        }
+        Ok(is_sealed)
+    }
+
+    /// The monitor thread: publishes finished flushes and frees what readers have released.
+    fn monitor(&self) -> Result<()> {
+        while !self.control.is_stopped() {
+            let mut is_clean = true;
+            for keyspace in &self.keyspaces {
+                if keyspace.is_flushing() {
+                    if keyspace.inner.sealed_memtable_count() == 0 {
+                        self.update(keyspace, || Ok(None))?;
+                    } else {
+                        check_worker(&self.db, &self.control)?;
+                    }
+                }
+                is_clean &= keyspace.clean_up()?;
+            }
+            let mut signals = self.signals.lock();
+            let is_idle = |signals: &mut Signals| !signals.needs_cleanup && !self.control.is_stopped();
+            if self.is_flushing() {
+                self.changed.wait_while_for(&mut signals, is_idle, FLUSH_POLL);
+            } else if is_clean {
+                self.changed.wait_while(&mut signals, is_idle);
+            } else {
+                self.changed.wait_while_for(&mut signals, is_idle, CLEANUP_POLL);
+            }
+            signals.needs_cleanup = false;
+        }
+        Ok(())
+    }
+}
+
+impl Database for Fjall {
+    fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Bytes>> {
+        self.shared.keyspaces[keyspace].version().get(key, SeqNo::MAX)
+    }
+
+    fn snapshot(&self, keyspace: KeyspaceId) -> Arc<dyn Snapshot> {
+        Arc::new(self.shared.keyspaces[keyspace].snapshot())
+    }
+
+    fn commit(&self, changes: Vec<Change>) -> Result<()> {
+        let shared = &*self.shared;
+        let mut batch = OwnedWriteBatch::with_capacity(shared.db.clone(), changes.len());
+        for Change { keyspace, key, value } in changes {
+            let keyspace = &shared.keyspaces[keyspace].inner;
+            match value {
+                Some(value) => batch.insert(keyspace, key, value),
+                None => batch.remove(keyspace, key),
+            }
+        }
+        let mut writer = shared.admit()?;
+        let durability = shared.is_flushing().then_some(PersistMode::SyncData);
+        batch.durability(durability).commit()?;
+        writer.has_unsynced = durability.is_none();
+        for keyspace in &shared.keyspaces {
+            keyspace.publish(shared.db.seqno());
+        }
+        let is_due = |keyspace: &Keyspace| keyspace.is_memtable_full() && !keyspace.is_flushing();
+        if shared.keyspaces.iter().any(is_due) {
+            let seals_all = shared.db.journal_count() >= MAX_JOURNALS;
+            for keyspace in &shared.keyspaces {
+                if seals_all || is_due(keyspace) {
+                    shared.seal(&mut writer, keyspace)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn persist(&self, mode: PersistMode) -> Result<()> {
+        let mut writer = self.shared.writer.lock();
+        self.shared.signals.lock().check()?;
+        self.shared.sync(&mut writer, mode)
+    }
+
+    fn seqno(&self) -> u64 {
+        self.shared.db.seqno()
+    }
+
+    fn ingest(&self, keyspace: KeyspaceId) -> Result<Box<dyn Ingestion + '_>> {
+        let keyspace = &self.shared.keyspaces[keyspace];
+        keyspace.begin_job();
+        let job = IngestionJob {
+            shared: &self.shared,
+            keyspace,
+            is_in_doubt: false,
+        };
+        let tables = keyspace.inner.tree.ingestion()?;
+        Ok(Box::new(FjallIngestion { tables, job }))
+    }
+
+    fn flush(&self) -> Result<bool> {
+        self.shared.flush()
+    }
+
+    fn compact_fully(&self) -> oneshot::Receiver<bool> {
+        let (reply, done) = oneshot::channel();
+        self.shared
+            .signal(|signals| signals.full_compaction = (!signals.has_failed).then_some(reply));
+        done
+    }
+
+    fn stats(&self, keyspace: KeyspaceId) -> Stats {
+        self.shared.keyspaces[keyspace].stats()
+    }
+
+    fn journal_bytes(&self) -> Result<u64> {
+        self.shared.db.journal_disk_space()
+    }
+
+    fn block_writes(&self, wait: &mut dyn FnMut()) {
+        let _writer = self.shared.writer.lock();
+        wait();
+    }
+}
+
+struct FjallIngestion<'a> {
+    // Dropped before `job`, which allows its files to be deleted.
+    tables: AnyIngestion<'a>,
+    job: IngestionJob<'a>,
+}
+
+struct IngestionJob<'a> {
+    shared: &'a Shared,
+    keyspace: &'a Keyspace,
+    /// The manifest on disk may name the new SSTs although the current version does not.
+    is_in_doubt: bool,
+}
+
+impl Drop for IngestionJob<'_> {
+    fn drop(&mut self) {
+        if !self.is_in_doubt {
+            // Even a finished ingestion leaves a file behind if it was empty.
+            self.shared.end_job(self.keyspace, true);
+        }
+    }
+}
+
+impl Ingestion for FjallIngestion<'_> {
+    fn write(&mut self, key: &[u8], value: Option<Bytes>) -> Result<()> {
+        // The key is copied: the SST's index keeps it, and a slice would keep its whole buffer.
+        match value {
+            Some(value) => self.tables.write(key, value)?,
+            None => self.tables.write_tombstone(key)?,
+        }
+        Ok(())
+    }
+
+    fn finish(self: Box<Self>) -> Result<()> {
+        let Self { tables, mut job } = *self;
+        let shared = job.shared;
+        let mut writer = shared.writer.lock();
+        // lsm-tree would flush the memtable itself, without syncing or rotating the WAL.
+        if !shared.seal_all(&mut writer)? {
+            return Err(io::Error::from(io::ErrorKind::StorageFull).into());
+        }
+        shared.wait_while(|| shared.is_flushing())?;
+        job.is_in_doubt = true;
+        shared.update(job.keyspace, || {
+            tables.finish()?;
+            Ok(Some(shared.db.seqno()))
+        })?;
+        job.is_in_doubt = false;
+        Ok(())
+    }
+}

@@ -1,0 +1,123 @@
+//! Reads from a pinned set of memtables and SSTs, like RocksDB's `SuperVersion`.
+//!
+//! fjall's own reads take a lock that flushes and compactions hold across several fsyncs, and one
+//! of its snapshots pins every memtable and SST created after it. A [`Version`] holds direct
+//! references instead. It needs no lock, and the library is free to discard all history.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use fjall::{AbstractTree as _, Result, SeqNo};
+use lsm_tree::table::filter::standard_bloom;
+use lsm_tree::{InternalValue, Memtable, Tree};
+
+use super::{Iter, KeyRange, Snapshot, Table};
+
+type SearchTables = dyn Fn(&[u8], SeqNo) -> lsm_tree::Result<Option<InternalValue>> + Send + Sync;
+type Scan = dyn Fn(KeyRange<'_>, SeqNo) -> Iter + Send + Sync;
+
+/// The memtables and SSTs of a keyspace at one moment.
+pub(super) struct Version {
+    /// Changes whenever the set of SSTs does.
+    pub(super) id: u64,
+    pub(super) active: Arc<Memtable>,
+    /// The memtable that is being flushed.
+    pub(super) sealed: Option<Arc<Memtable>>,
+    pub(super) tables: Vec<Table>,
+    pub(super) table_entries: u64,
+    pub(super) l0_runs: usize,
+    // Closures, because lsm-tree does not export the types that they hold.
+    search_tables: Box<SearchTables>,
+    scan: Box<Scan>,
+    /// Keeps the directory locked: dropping the last reference to an obsolete SST deletes its file.
+    _keyspace: fjall::Keyspace,
+}
+
+impl Version {
+    /// Captures the current version and discards the library's older ones. `sealed` is the last
+    /// memtable that was sealed; no other may be sealed during the call.
+    pub(super) fn capture(keyspace: &fjall::Keyspace, sealed: Option<Arc<Memtable>>) -> Result<Self> {
+        let tree = &keyspace.tree;
+        let (tables, is_flushing, latest) = loop {
+            let tables = tree.current_version();
+            let is_flushing = tree.sealed_memtable_count() > 0;
+            let mut history = tree.get_version_history_lock();
+            history.maintenance(keyspace.path(), SeqNo::MAX)?;
+            let latest = history.latest_version();
+            drop(history);
+            // Otherwise a flush or a compaction finished between the calls.
+            if tree.current_version().id() == tables.id() {
+                break (tables, is_flushing, latest);
+            }
+        };
+        let levels = tables.iter_levels().enumerate();
+        let listed = levels.flat_map(|(level, runs)| {
+            runs.iter().flat_map(|run| run.iter()).map(move |table| Table {
+                id: table.id(),
+                level,
+                bytes: table.metadata.file_size,
+            })
+        });
+        Ok(Self {
+            id: tables.id(),
+            active: Arc::clone(&latest.active_memtable),
+            sealed: sealed.filter(|_| is_flushing),
+            tables: listed.collect(),
+            table_entries: tables.iter_tables().map(|table| table.metadata.item_count).sum(),
+            l0_runs: tables.l0().run_count(),
+            search_tables: Box::new(move |key, seqno| {
+                let hash = standard_bloom::Builder::get_hash(key);
+                // Runs are ordered newest first.
+                let runs = tables.iter_levels().flat_map(|level| level.iter());
+                runs.filter_map(|run| run.get_for_key(key))
+                    .find_map(|table| table.get(key, seqno, hash).transpose())
+                    .transpose()
+            }),
+            scan: Box::new(move |range, seqno| {
+                let entries = Tree::create_internal_range::<&[u8], _>(latest.clone(), &range, seqno, None);
+                Box::new(entries.map(|entry| {
+                    let entry = entry?;
+                    Ok((entry.key.user_key.into(), entry.value.into()))
+                }))
+            }),
+            _keyspace: keyspace.clone(),
+        })
+    }
+
+    /// The memtables, newest first.
+    pub(super) fn memtables(&self) -> impl Iterator<Item = &Arc<Memtable>> {
+        std::iter::once(&self.active).chain(&self.sealed)
+    }
+
+    /// Returns the newest value of `key` with a sequence number below `seqno`.
+    pub(super) fn get(&self, key: &[u8], seqno: SeqNo) -> Result<Option<Bytes>> {
+        let entry = match self.memtables().find_map(|memtable| memtable.get(key, seqno)) {
+            None => (self.search_tables)(key, seqno)?,
+            found => found,
+        };
+        let live = entry.filter(|entry| !entry.is_tombstone());
+        Ok(live.map(|entry| entry.value.into()))
+    }
+}
+
+/// A version, and the sequence number below which its entries belong to complete batches.
+#[derive(Clone)]
+pub(super) struct VersionAt {
+    pub(super) version: Arc<Version>,
+    pub(super) seqno: SeqNo,
+}
+
+impl Snapshot for VersionAt {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        self.version.get(key, self.seqno)
+    }
+
+    fn range(&self, range: KeyRange<'_>) -> Iter {
+        // The reference count tells the keyspace that the version's files are still in use.
+        let version = Arc::clone(&self.version);
+        let pairs = (version.scan)(range, self.seqno);
+        Box::new(pairs.inspect(move |_| {
+            let _pinned = &version;
+        }))
+    }
+}
