@@ -13,7 +13,7 @@ from pathlib import Path
 
 SAMPLE = re.compile(r"\s*(?P<thread>.+?)\s+(?P<pid>-?\d+)\s+[0-9a-f]+ (?P<function>.*) \((?P<object>.*)\)")
 # By the beginning of a thread's name.
-STORE_THREADS = {"raft-log": "the log", "holdfast-data": "rows into memtables", "fjall": "tables"}
+STORE_THREADS = {"raft-log": "the log", "holdfast-data": "rows into memtables", "fjall": "tables", "lsm-": "tables"}
 NOBODY = "nobody"
 # Functions are listed of those who have this share of all samples, and so many of each.
 LEAST_SHARE = 0.03
