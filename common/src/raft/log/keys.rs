@@ -6,8 +6,8 @@
 //! | `raft` | `0x10`, caller's key | caller's value |
 //! | `raft` | `0x20`, range, replica, `1` | vote |
 //! | `raft` | `0x20`, range, replica, `2` | purged log id, or that nothing is purged; the first row a group ever gets |
-//! | `raft` | `0x20`, range, replica, `3` | that the group is being destroyed |
-//! | `raft` | `0x20`, range, replica, `4` | the first entry of each [leader](super::leaders) |
+//! | `raft` | `0x20`, range, replica, `4` | that the group is being destroyed |
+//! | `raft` | `0x20`, range, replica, `5` | the first entry of each [leader](super::leaders) |
 //! | `log` | `0x01` | number of the last batch |
 //! | `log` | `0x20`, range, replica, index | entry |
 
@@ -53,8 +53,8 @@ impl fmt::Display for GroupId {
 pub(super) enum GroupRow {
     Vote = 1,
     Purged = 2,
-    Dropping = 3,
-    Leaders = 4,
+    Dropping = 4,
+    Leaders = 5,
 }
 
 impl GroupRow {

@@ -203,8 +203,11 @@ impl Shared {
         keyspace: &Keyspace,
         change: impl FnOnce() -> Result<Option<SeqNo>>,
     ) -> Result<()> {
-        // Without the new version, readers would miss later commits.
-        keyspace.update(change).inspect_err(|_| self.fail(None))?;
+        keyspace.update(change).inspect_err(|error| {
+            // Without the new version, readers would miss later commits.
+            tracing::error!(%error, "updating the set of memtables and SSTs failed; writes will fail");
+            self.fail(None);
+        })?;
         self.signal(|signals| (signals.needs_compaction, signals.needs_cleanup) = (true, true));
         Ok(())
     }
