@@ -78,7 +78,8 @@ impl Rounds {
         } else {
             seen.removed_since(&last.seen)
         };
-        // As long as the last one took, and longer for less than a sixty-fourth: all tables are rewritten.
+        // A round rewrites all SSTs, so rest as long as the last one took, and longer if less than
+        // 1/64 of the store was deleted.
         let rest = last.took.as_secs_f64() / (64.0 * removed).min(1.0);
         let rested = now.saturating_duration_since(last.ended).as_secs_f64();
         rested >= rest

@@ -5,7 +5,7 @@
 //! back, an acknowledged write lost. So [`check`] reads the framing of every journal file itself, before fjall does:
 //!
 //! ```text
-//! journal file   <id>.jnl, ids consecutive, the highest is the active one; zeroes may follow its end
+//! journal file   <id>.jnl, ids consecutive, the highest is active; zeroes may follow its end
 //! batch          start, items, end
 //! start          u8 = 1, u32 item count, u64 sequence number
 //! item           u8 = 2, u8 value type, u8 compression, u64 keyspace, u16 key length, u32 value length,

@@ -1,9 +1,8 @@
 //! How much of its log a replica keeps. Pure.
 //!
 //! An entry may go once its effects are durable: a *compaction* (what openraft calls building a snapshot; here it syncs
-//! the engine and copies nothing) moves that limit up. Behind it a replica keeps little, because every
-//! compaction of the log's SSTs rewrites the entries that are still kept. A leader keeps more as long as
-//! somebody needs it:
+//! the engine and copies nothing) moves that limit up. Behind it a replica keeps little,
+//! because SST compactions rewrite the entries that it keeps. A leader keeps more for:
 //!
 //! * a follower that lags, within bounds; beyond them it gets a snapshot. openraft sends none as long as the follower takes entries, however
 //!   few, and keeps the log for it: beyond a second bound, the [horizon](Retention::horizon), it is sent no more of them;

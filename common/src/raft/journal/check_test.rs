@@ -5,7 +5,8 @@ use tempfile::TempDir;
 
 use super::*;
 
-/// A database as fjall leaves it after `batches` batches of three rows, synced and closed. Seals use the secret 0.
+/// A database as fjall leaves it after `batches` batches of three rows, synced and closed.
+/// Seals use the secret 0.
 fn database(batches: u64, sealed: bool, value: &[u8]) -> TempDir {
     let dir = tempfile::tempdir().expect("a directory");
     let fjall = Database::builder(dir.path()).open().expect("opened");

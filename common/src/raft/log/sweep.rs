@@ -25,7 +25,7 @@ pub(super) enum SweepOrder {
     Cancel(GroupId),
 }
 
-/// Which entries nobody will read again: for each group, those up to an index, inclusive. Clones share it.
+/// The last durably purged index of each group. Clones share the map.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Garbage(Arc<RwLock<HashMap<GroupId, u64>>>);
 

@@ -16,7 +16,7 @@ use super::{Iter, KeyRange, Snapshot, Table};
 type SearchTables = dyn Fn(&[u8], SeqNo) -> lsm_tree::Result<Option<InternalValue>> + Send + Sync;
 type Scan = dyn Fn(KeyRange<'_>, SeqNo) -> Iter + Send + Sync;
 
-/// The memtables and SSTs of a keyspace at one moment.
+/// The memtables and SSTs of a keyspace at a point in time.
 pub(super) struct Version {
     /// Changes whenever the set of SSTs does.
     pub(super) id: u64,
