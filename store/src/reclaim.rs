@@ -3,7 +3,7 @@
 //! Deleted rows stay on disk until a compaction reaches them, and only writes trigger compactions.
 //! A store that rejects puts therefore compacts its Raft log and all of its data itself. The data
 //! compaction needs free space for a copy of the live rows. Without that space an operator has to
-//! grow the disk or rebuild the store; see `docs/runbook.md`.
+//! grow the disk or replace the store; see `docs/runbook.md`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +15,9 @@ use crate::host::Host;
 
 /// Time between two looks at whether a round is due.
 const INTERVAL: Duration = Duration::from_secs(2);
+
+/// Minimum delay before a round that ran out of space is repeated.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// What there is to go by.
 #[derive(Clone, Copy, Debug)]
@@ -59,6 +62,8 @@ struct Round {
     seen: Seen,
     ended: Instant,
     took: Duration,
+    /// The data was compacted.
+    succeeded: bool,
 }
 
 impl Rounds {
@@ -82,16 +87,18 @@ impl Rounds {
         // 1/64 of the store was deleted.
         let rest = last.took.as_secs_f64() / (64.0 * removed).min(1.0);
         let rested = now.saturating_duration_since(last.ended).as_secs_f64();
-        rested >= rest
+        let retry = RETRY_DELAY.max(8 * last.took).as_secs_f64();
+        rested >= rest || (seen.fits && !last.succeeded && rested >= retry)
     }
 
     /// Notes a round that is over.
-    fn ended(&mut self, seen: Seen, took: Duration, now: Instant) {
+    fn ended(&mut self, seen: Seen, took: Duration, succeeded: bool, now: Instant) {
         self.is_new = false;
         self.last = Some(Round {
             seen,
             ended: now,
             took,
+            succeeded,
         });
     }
 }
@@ -105,8 +112,8 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
             ticks.tick().await;
             let (seen, started) = (look(&host), clock::now());
             if rounds.is_due(seen, started) {
-                reclaim(&host, seen).await;
-                rounds.ended(seen, started.elapsed(), clock::now());
+                let succeeded = reclaim(&host, seen).await;
+                rounds.ended(seen, started.elapsed(), succeeded, clock::now());
             }
         }
     };
@@ -126,16 +133,19 @@ fn look(host: &Host) -> Seen {
     }
 }
 
-/// One round. The log goes first: it is small, and the data compaction can use the space it frees.
-async fn reclaim(host: &Host, seen: Seen) {
+/// Runs one round and returns true if the data was compacted. The log goes first: it is small, and
+/// the data compaction can use the space that it frees.
+async fn reclaim(host: &Host, seen: Seen) -> bool {
     host.log.reclaim_space().await;
-    if !(seen.fits && host.site.engine.reclaim_space().await) {
+    let succeeded = seen.fits && host.site.engine.reclaim_space().await;
+    if !succeeded {
         tracing::warn!(
             live_bytes = seen.alive,
             free_bytes = host.site.disk.free(),
-            "too little free space to compact the data; grow the disk or rebuild the store"
+            "too little free space to compact the data; grow the disk or replace the store"
         );
     }
+    succeeded
 }
 
 #[cfg(test)]
@@ -156,7 +166,7 @@ mod tests {
         assert!(rounds.is_due(SHORT, began));
         let took = Duration::from_secs(10);
         let ended = began + took;
-        rounds.ended(SHORT, took, ended);
+        rounds.ended(SHORT, took, true, ended);
         (rounds, ended)
     }
 
@@ -188,6 +198,14 @@ mod tests {
             assert!(rounds.is_due(seen, ended + Duration::from_secs(rest)));
         }
         assert!(!rounds.is_due(SHORT, ended + Duration::from_secs(1_000_000)));
+    }
+
+    #[test]
+    fn a_round_that_ran_out_of_space_is_repeated() {
+        let (mut rounds, ended) = after_a_round();
+        rounds.ended(SHORT, Duration::from_secs(1), false, ended);
+        assert!(!rounds.is_due(SHORT, ended + RETRY_DELAY / 2));
+        assert!(rounds.is_due(SHORT, ended + RETRY_DELAY));
     }
 
     #[test]

@@ -219,6 +219,8 @@ fn compact_fully(shared: &Shared) -> Result<bool> {
 /// space, which leaves the keyspace unchanged.
 fn compact(shared: &Shared, keyspace: &Keyspace, strategy: Arc<dyn CompactionStrategy>) -> Result<bool> {
     let tree = &keyspace.inner.tree;
+    // Frees the input of the previous compaction, or its output if it was aborted.
+    keyspace.clean_up()?;
     keyspace.begin_job();
     // Snapshots pin their own SSTs, so the output needs only the newest value of each key.
     let outcome = tree.compact(strategy, SeqNo::MAX);

@@ -268,6 +268,10 @@ impl Shared {
     pub(super) fn flush(&self) -> Result<bool> {
         // Most of the wait for an earlier flush happens here, where it does not block commits.
         self.wait_while(|| self.is_flushing())?;
+        // The output of an aborted compaction may take the space that the flush needs.
+        for keyspace in &self.keyspaces {
+            keyspace.clean_up()?;
+        }
         let mut writer = self.writer.lock();
         let is_sealed = self.seal_all(&mut writer)?;
         // Later commits may seal further memtables, which are not waited for.

@@ -174,12 +174,15 @@ fn a_snapshot_at_sequence_number_0_does_not_break_later_ones() {
     let db = open_in(&dir, LARGE, None);
     assert_eq!(db.seqno(), 0);
     let empty = db.snapshot(0);
-    // fjall's defect depends on the hash order of the open snapshots, so try many.
-    for version in 0..24 {
+    // fjall's defect depends on the hash order of the open snapshots, so vary them.
+    let mut open = Vec::new();
+    for version in 0..32 {
         flush_version(&db, version, 1);
-        let snapshot = db.snapshot(0);
-        flush_version(&db, 100, 1);
-        assert_version(&*snapshot, version);
+        open.push((db.snapshot(0), version));
+        open.retain(|(_, opened)| opened + 8 > version);
+        for (snapshot, version) in &open {
+            assert_version(&**snapshot, *version);
+        }
     }
     assert_eq!(empty.range((Unbounded, Unbounded)).count(), 0);
     assert_eq!(empty.get(b"a").expect("read"), None);
