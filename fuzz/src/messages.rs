@@ -15,7 +15,7 @@ use crate::input::Input;
 type Read = fn(&[u8]);
 
 /// Every message. A new one goes to the end: the first byte of an input says which it is.
-pub(crate) const MESSAGES: [(&str, Read); 48] = [
+pub(crate) const MESSAGES: [(&str, Read); 46] = [
     ("append", append),
     ("snapshot", snapshot),
     ("get", of::<kv::GetRequest>),
