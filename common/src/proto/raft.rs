@@ -7,17 +7,14 @@
 //!
 //! The answer to each request is `Result<_, `[`Refusal`]`>`. A refusal says that the replica was not reached: it
 //! promises nothing and grants nothing, and its sender backs off.
-//!
-//! All messages but [`Append`] are encoded by [`super::encode`]. An append is the one that is sent for every write; it
-//! has an encoding of its own, which hands commands through as they are ([`Append::encode`]).
 
-mod append;
 #[cfg(test)]
 mod tests;
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
+use super::DecodeError;
 use crate::ids::{RangeId, ReplicaId, StoreId};
 
 /// Largest piece of a snapshot in one message, bytes.
@@ -82,11 +79,12 @@ pub struct Membership {
 }
 
 /// From a leader: entries to append, or none, to tell that it leads and what is committed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Append {
     /// From the leader to a follower or learner.
     pub route: Route,
     /// The term that the sender leads.
+    #[serde(deserialize_with = "counter")]
     pub term: u64,
     /// The entry before the first of `entries`; `None` for the start of the log.
     pub prev: Option<LogId>,
@@ -96,8 +94,29 @@ pub struct Append {
     pub entries: Vec<Entry>,
 }
 
+impl Append {
+    /// Encodes the message with [`super::encode`].
+    pub fn encode(&self) -> Bytes {
+        super::encode(self)
+    }
+
+    /// Decodes the message with [`super::decode`] and checks its terms.
+    ///
+    /// # Errors
+    /// The body is malformed, or the entries' terms decrease or exceed the sender's term.
+    pub fn decode(body: Bytes) -> Result<Self, DecodeError> {
+        let append: Self = super::decode(&body)?;
+        let terms = append.prev.iter().map(|prev| prev.term);
+        let terms = terms.chain(append.entries.iter().map(|entry| entry.term));
+        if !terms.chain([append.term]).is_sorted() {
+            return Err(DecodeError::Malformed(postcard::Error::DeserializeBadEncoding));
+        }
+        Ok(append)
+    }
+}
+
 /// An entry of the log; its index follows from its place in an [`Append`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// Term of the leader that proposed it.
     pub term: u64,
@@ -106,7 +125,7 @@ pub struct Entry {
 }
 
 /// What an entry carries.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Payload {
     /// Nothing: a new leader's first entry.
     Blank,

@@ -14,7 +14,6 @@ use std::fmt::Display;
 use std::path::Path;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use openraft::storage::RaftStateMachine;
 use serde::Serialize;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
@@ -31,9 +30,6 @@ use crate::raft::types::{Raft, SnapshotData, TypeConfig};
 
 /// Votes, leadership transfers and messages of heartbeats being answered at a time.
 const MAX_TASKS: usize = 1024;
-
-/// A body below this is copied when parts of it are kept: a slice would keep the whole read buffer alive.
-const COPY_BELOW: usize = 16 * 1024;
 
 /// Who sends entries and heartbeats to its followers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -152,12 +148,7 @@ where
     }
 
     fn append(&self, request: Request, reply: Reply) {
-        let body = if request.body.len() < COPY_BELOW {
-            Bytes::copy_from_slice(&request.body)
-        } else {
-            request.body
-        };
-        let append = match Append::decode(body) {
+        let append = match Append::decode(request.body) {
             Ok(append) => append,
             Err(error) => return self.malformed(reply, &error),
         };
