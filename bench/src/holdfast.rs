@@ -218,9 +218,8 @@ impl Own {
         };
         match connection.request(method.as_str(), target, body).await {
             Ok(response) => {
-                let status = response.status;
-                self.connection = Some(connection).filter(Connection::is_reusable);
-                Ok(status)
+                self.connection = connection.is_reusable().await.then_some(connection);
+                Ok(response.status().as_u16())
             }
             Err(error) => {
                 self.current = (self.current + 1) % self.routers.len();

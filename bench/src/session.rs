@@ -184,10 +184,7 @@ impl From<RequestError> for Failure {
         match error {
             RequestError::Closed | RequestError::NotSent => Self::Closed,
             RequestError::Io(error) => Self::Io(error.kind()),
-            RequestError::Malformed(_)
-            | RequestError::Surplus
-            | RequestError::Http2(_)
-            | RequestError::Unsendable => Self::Malformed,
+            RequestError::Malformed(_) | RequestError::Http2(_) | RequestError::Unsendable => Self::Malformed,
         }
     }
 }

@@ -1,60 +1,43 @@
-//! One connection: a request goes out in one write, its answer comes back into a reused buffer.
+//! An HTTP/1.1 keep-alive connection.
 
-use std::{io, io::Write};
+use std::io;
 
-use bytes::BytesMut;
+use bytes::Bytes;
+use http::{HeaderValue, Request, Response, header};
+use http_body_util::{BodyExt, Full};
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper_util::rt::TokioIo;
 
-use super::{
-    endpoint::{Endpoint, Stream},
-    response::{Malformed, frame},
-};
+use super::endpoint::Endpoint;
 
-/// Room for an answer of usual size without growing.
-const RECEIVE_BYTES: usize = 8 << 10;
-
-/// A keep-alive connection to one server. After an error it must be dropped: what it carries next is unknown.
+/// A connection to one server. Drop it after an error or a cancelled request.
 #[derive(Debug)]
 pub struct Connection {
-    stream: Stream,
-    /// What every request says.
-    head: Vec<u8>,
-    outgoing: Vec<u8>,
-    incoming: BytesMut,
-    keep_alive: bool,
+    sender: SendRequest<Full<Bytes>>,
+    host: HeaderValue,
+    authorization: Option<HeaderValue>,
 }
 
-/// An answer, borrowed from the connection's buffer.
-#[derive(Clone, Copy, Debug)]
-pub struct Response<'a> {
-    /// Status code, 200 to 599.
-    pub status: u16,
-    /// The whole body.
-    pub body: &'a [u8],
-}
-
-/// Why a request got no answer. Whether the server acted on it is unknown unless it says so.
+/// Why a request got no response. The server may have processed it, unless noted otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
-    /// The server closed the connection before the answer was complete.
+    /// The server closed the connection before the response was complete.
     #[error("connection closed")]
     Closed,
     /// The socket failed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The answer is not HTTP as spoken here.
+    /// The response is not valid HTTP/1.1.
     #[error(transparent)]
-    Malformed(#[from] Malformed),
-    /// Bytes followed the answer that no request asked for.
-    #[error("bytes after the answer")]
-    Surplus,
+    Malformed(hyper::Error),
     /// The connection had ended before the request was sent.
     #[error("the connection had ended")]
     NotSent,
-    /// HTTP/2 went wrong, for this request or the whole connection.
+    /// An HTTP/2 stream or connection error.
     #[error(transparent)]
     Http2(h2::Error),
-    /// What was to be asked for is no address.
-    #[error("not a path")]
+    /// The method or path is invalid. Nothing was sent.
+    #[error("invalid method or path")]
     Unsendable,
 }
 
@@ -68,84 +51,57 @@ impl From<h2::Error> for RequestError {
     }
 }
 
+impl From<hyper::Error> for RequestError {
+    fn from(error: hyper::Error) -> Self {
+        if error.is_parse() {
+            Self::Malformed(error)
+        } else {
+            Self::Closed
+        }
+    }
+}
+
 impl Connection {
-    /// Dials `endpoint`.
+    /// Connects to `endpoint`. The current runtime drives the connection until it is dropped.
     pub async fn open(endpoint: &Endpoint) -> io::Result<Self> {
+        let handshake = http1::handshake(TokioIo::new(endpoint.dial(None).await?));
+        let (sender, connection) = handshake.await.map_err(io::Error::other)?;
+        tokio::spawn(connection);
         Ok(Self {
-            stream: endpoint.dial().await?,
-            head: endpoint.head().to_vec(),
-            outgoing: Vec::with_capacity(1024),
-            incoming: BytesMut::with_capacity(RECEIVE_BYTES),
-            keep_alive: true,
+            sender,
+            host: HeaderValue::try_from(endpoint.address.to_string()).map_err(io::Error::other)?,
+            authorization: endpoint.authorization().cloned(),
         })
     }
 
-    /// Whether another request may follow the last one.
-    pub fn is_reusable(&self) -> bool {
-        self.keep_alive
+    /// Returns true if the server keeps the connection open for another request.
+    pub async fn is_reusable(&mut self) -> bool {
+        self.sender.ready().await.is_ok()
     }
 
-    /// Sends one request and waits for its whole answer. `target` is the path and query, already percent-encoded; a body is
-    /// announced as `application/json` if it is `Some` and `method` is `POST`.
-    ///
-    /// The future must be polled to its end, or the connection dropped.
+    /// Sends one request and reads the whole response. The parts of `target` form the
+    /// percent-encoded path and query. The body of a `POST` is sent as `application/json`.
     pub async fn request(
         &mut self,
         method: &str,
         target: &[&str],
         body: Option<&[u8]>,
-    ) -> Result<Response<'_>, RequestError> {
-        self.encode(method, target, body);
-        self.stream.write(&self.outgoing).await?;
-
-        self.incoming.clear();
-        self.incoming.reserve(RECEIVE_BYTES);
-        let framing = loop {
-            self.receive().await?;
-            if let Some(framing) = frame(&self.incoming)? {
-                break framing;
-            }
-        };
-        while self.incoming.len() < framing.total_bytes() {
-            self.incoming.reserve(framing.total_bytes() - self.incoming.len());
-            self.receive().await?;
-        }
-        if self.incoming.len() > framing.total_bytes() {
-            return Err(RequestError::Surplus);
-        }
-        self.keep_alive = framing.keep_alive;
-        Ok(Response {
-            status: framing.status,
-            body: &self.incoming[framing.head_bytes..],
-        })
-    }
-
-    fn encode(&mut self, method: &str, target: &[&str], body: Option<&[u8]>) {
-        let out = &mut self.outgoing;
-        out.clear();
-        out.extend_from_slice(method.as_bytes());
-        out.push(b' ');
-        target
-            .iter()
-            .for_each(|part| out.extend_from_slice(part.as_bytes()));
-        out.extend_from_slice(b" HTTP/1.1\r\n");
-        out.extend_from_slice(&self.head);
-        if method == "POST" && body.is_some() {
-            out.extend_from_slice(b"\r\ncontent-type: application/json");
+    ) -> Result<Response<Bytes>, RequestError> {
+        let mut request = Request::builder().method(method).uri(target.concat());
+        request = request.header(header::HOST, self.host.clone());
+        if let Some(token) = &self.authorization {
+            request = request.header(header::AUTHORIZATION, token.clone());
         }
         if let Some(body) = body {
-            out.extend_from_slice(b"\r\ncontent-length: ");
-            // Writing to a Vec cannot fail.
-            let _ = write!(out, "{}", body.len());
+            request = request.header(header::CONTENT_LENGTH, body.len());
+            if method == "POST" {
+                request = request.header(header::CONTENT_TYPE, "application/json");
+            }
         }
-        out.extend_from_slice(b"\r\n\r\n");
-        out.extend_from_slice(body.unwrap_or_default());
-    }
-
-    async fn receive(&mut self) -> Result<(), RequestError> {
-        match self.stream.read(&mut self.incoming).await? {
-            0 => Err(RequestError::Closed),
-            _ => Ok(()),
-        }
+        let body = Full::new(Bytes::copy_from_slice(body.unwrap_or_default()));
+        let request = request.body(body).map_err(|_| RequestError::Unsendable)?;
+        self.sender.ready().await?;
+        let (head, body) = self.sender.send_request(request).await?.into_parts();
+        Ok(Response::from_parts(head, body.collect().await?.to_bytes()))
     }
 }

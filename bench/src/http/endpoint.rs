@@ -2,15 +2,14 @@
 
 use std::{fmt, io, net::SocketAddr, sync::Arc, time::Duration};
 
-use bytes::BytesMut;
 use http::HeaderValue;
 use rustls::{ClientConfig, pki_types::ServerName};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-    time::timeout,
-};
+use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::{TlsConnector, client::TlsStream};
+use tokio_util::either::Either;
+
+/// A plain or encrypted connection.
+type Stream = Either<TcpStream, TlsStream<TcpStream>>;
 
 /// How long a server may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,11 +38,9 @@ pub struct Endpoint {
     /// Where it is.
     pub address: SocketAddr,
     secured: Option<(TlsConnector, ServerName<'static>)>,
-    /// The headers that every request has: the host, and the token if there is one. No line end behind the last.
-    head: Vec<u8>,
     /// What a path is put behind, for HTTP/2: `http://HOST:PORT`.
     origin: String,
-    /// The token as a header, for HTTP/2.
+    /// The token as a header.
     authorization: Option<HeaderValue>,
 }
 
@@ -59,7 +56,6 @@ impl Endpoint {
         Self {
             address,
             secured: None,
-            head: format!("host: {address}").into_bytes(),
             origin: format!("http://{address}"),
             authorization: None,
         }
@@ -87,8 +83,6 @@ impl Endpoint {
     #[must_use]
     pub fn in_the_name_of(mut self, access: &Access) -> Self {
         if let Some(token) = &access.token {
-            self.head.extend_from_slice(b"\r\nauthorization: Bearer ");
-            self.head.extend_from_slice(token.as_bytes());
             self.authorization = HeaderValue::try_from(format!("Bearer {token}")).ok();
         }
         self
@@ -102,57 +96,19 @@ impl Endpoint {
         self.authorization.as_ref()
     }
 
-    pub(super) fn head(&self) -> &[u8] {
-        &self.head
-    }
-
-    pub(super) async fn dial(&self) -> io::Result<Stream> {
-        self.dial_for(None).await
-    }
-
-    /// As [`Endpoint::dial`], and with TLS says that HTTP/2 is to be spoken.
-    pub(super) async fn dial_http2(&self) -> io::Result<Stream> {
-        self.dial_for(Some(vec![b"h2".to_vec()])).await
-    }
-
-    async fn dial_for(&self, protocols: Option<Vec<Vec<u8>>>) -> io::Result<Stream> {
+    /// Connects, and offers `protocols` by ALPN if the endpoint uses TLS.
+    pub(super) async fn dial(&self, protocols: Option<Vec<Vec<u8>>>) -> io::Result<Stream> {
         let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(self.address)).await??;
         stream.set_nodelay(true)?;
         match &self.secured {
-            None => Ok(Stream::Plain(stream)),
+            None => Ok(Stream::Left(stream)),
             Some((connector, name)) => {
                 let connecting = match protocols {
                     None => connector.connect(name.clone(), stream),
                     Some(protocols) => connector.with_alpn(protocols).connect(name.clone(), stream),
                 };
-                Ok(Stream::Secured(Box::new(connecting.await?)))
+                Ok(Stream::Right(connecting.await?))
             }
-        }
-    }
-}
-
-/// A connection's bytes.
-#[derive(Debug)]
-pub(super) enum Stream {
-    Plain(TcpStream),
-    Secured(Box<TlsStream<TcpStream>>),
-}
-
-impl Stream {
-    pub(super) async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        match self {
-            Self::Plain(stream) => stream.write_all(bytes).await,
-            Self::Secured(stream) => {
-                stream.write_all(bytes).await?;
-                stream.flush().await
-            }
-        }
-    }
-
-    pub(super) async fn read(&mut self, into: &mut BytesMut) -> io::Result<usize> {
-        match self {
-            Self::Plain(stream) => stream.read_buf(into).await,
-            Self::Secured(stream) => stream.read_buf(into).await,
         }
     }
 }

@@ -14,10 +14,7 @@ use http::{HeaderValue, Method, Request, Response, header, request};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::{
-    connection::RequestError,
-    endpoint::{Endpoint, Stream},
-};
+use super::{connection::RequestError, endpoint::Endpoint};
 
 /// Bytes of one answer, and of all on a connection, that the server may send ahead of their being read.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
@@ -43,10 +40,7 @@ impl Share {
     /// # Errors
     /// Nobody answers there, or not in HTTP/2.
     pub async fn open(endpoint: &Endpoint) -> io::Result<Self> {
-        let sender = match endpoint.dial_http2().await? {
-            Stream::Plain(stream) => handshake(stream).await,
-            Stream::Secured(stream) => handshake(*stream).await,
-        };
+        let sender = handshake(endpoint.dial(Some(vec![b"h2".to_vec()])).await?).await;
         Ok(Self {
             sender: sender.map_err(|error| {
                 error

@@ -58,7 +58,7 @@ impl Admin {
             let body = body.map(serde_json::to_vec).transpose()?;
             let mut connection = Connection::open(&Endpoint::plain(self.0)).await?;
             let response = connection.request(method, &[path], body.as_deref()).await?;
-            anyhow::Ok((response.status, response.body.to_vec()))
+            anyhow::Ok((response.status().as_u16(), response.body().to_vec()))
         };
         let answer = tokio::time::timeout(TIMEOUT, exchange)
             .await
