@@ -14,11 +14,12 @@
 //! Records, tokens, locks and decisions carry no range id: all ranges share one ordered key space, so a split moves no data. Tags are stable
 //! for the life of the format (`docs/disk-format.md`).
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use holdfast_common::ids::RangeId;
 use holdfast_common::key::Span;
 use holdfast_common::proto::txn::TxnId;
 use holdfast_common::revision::Revision;
+use smallvec::SmallVec;
 
 /// Tag of range rows.
 pub const RANGE: u8 = 0x01;
@@ -90,12 +91,6 @@ pub fn range_row_interval(range: RangeId) -> Interval {
     let start = Bytes::copy_from_slice(&range_row(range));
     let end = successor(&start);
     Interval { start, end }
-}
-
-/// Appends the key of a record to `buffer`.
-pub fn put_record(buffer: &mut BytesMut, user_key: &[u8]) {
-    buffer.put_u8(RECORD);
-    buffer.put_slice(user_key);
 }
 
 /// The user key of a record's key, sharing its memory; none when it is not the key of a record.
@@ -267,38 +262,20 @@ fn tagged(tag: u8, rest: &[u8]) -> Bytes {
 }
 
 /// The key of a record for a point read, on the stack unless it is long.
-pub struct RecordKey {
-    inline: [u8; Self::INLINE],
-    len: usize,
-    long: Vec<u8>,
-}
+pub struct RecordKey(SmallVec<[u8; 128]>);
 
 impl RecordKey {
-    const INLINE: usize = 128;
-
     /// The key under which the record of `user_key` is stored.
     pub fn new(user_key: &[u8]) -> Self {
-        let len = 1 + user_key.len();
-        let (mut inline, mut long) = ([0; Self::INLINE], Vec::new());
-        if len <= Self::INLINE {
-            inline[0] = RECORD;
-            inline[1..len].copy_from_slice(user_key);
-        } else {
-            long = Vec::with_capacity(len);
-            long.push(RECORD);
-            long.extend_from_slice(user_key);
-        }
-        Self { inline, len, long }
+        let mut key = SmallVec::from_slice(&[RECORD]);
+        key.extend_from_slice(user_key);
+        Self(key)
     }
 }
 
 impl AsRef<[u8]> for RecordKey {
     fn as_ref(&self) -> &[u8] {
-        if self.long.is_empty() {
-            &self.inline[..self.len]
-        } else {
-            &self.long
-        }
+        &self.0
     }
 }
 
@@ -325,10 +302,9 @@ mod tests {
         assert_eq!(index_of_outcomes(&outcomes(RangeId(9), 77)), Some(77));
         for length in [1, 127, 128, 129, 4096] {
             let user = vec![b'k'; length];
-            let mut buffer = BytesMut::new();
-            put_record(&mut buffer, &user);
+            let buffer = record(&user);
             assert_eq!(&buffer[..], RecordKey::new(&user).as_ref());
-            assert_eq!(user_key(&buffer.freeze()).as_deref(), Some(&user[..]));
+            assert_eq!(user_key(&buffer).as_deref(), Some(&user[..]));
         }
     }
 

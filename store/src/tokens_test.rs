@@ -50,7 +50,10 @@ impl Table {
     fn keep(&mut self, rows: &Batch) {
         for row in rows.rows() {
             match &row.value {
-                Some(value) => drop(self.rows.insert(row.key.to_bytes(), value.clone())),
+                Some(value) => drop(
+                    self.rows
+                        .insert(bytes::Bytes::copy_from_slice(&row.key), value.clone()),
+                ),
                 None => drop(self.rows.remove(&row.key[..])),
             }
         }
@@ -258,7 +261,12 @@ fn the_key_at_which_a_part_begins_is_in_memory_once() {
     let mut rows = Batch::default();
     let right = table.tokens.split_off(b"", b"m", &mut rows);
     let written = rows.rows().iter();
-    let written = written.map(|row| (row.key.to_bytes(), row.value.clone().unwrap()));
+    let written = written.map(|row| {
+        (
+            bytes::Bytes::copy_from_slice(&row.key),
+            row.value.clone().unwrap(),
+        )
+    });
     let read_back = Tokens::rebuild(written).unwrap();
     assert_eq!(read_back, right);
     for part in [right, read_back] {

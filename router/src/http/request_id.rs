@@ -69,22 +69,10 @@ impl RequestIds {
 
     fn fresh(&self) -> RequestId {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let digits = number.max(1).ilog(16) as usize + 1;
-        // Not a byte more: `Bytes` takes a second allocation to note what is spare.
-        let mut text = Vec::with_capacity(8 + 1 + digits);
-        push_hex(&mut text, self.process.into(), 8);
-        text.push(b'-');
-        push_hex(&mut text, number, digits);
-        let text = Bytes::from(text);
+        let text = Bytes::from(format!("{:08x}-{number:x}", self.process));
         // Hexadecimal digits make a valid header.
         RequestId(HeaderValue::from_maybe_shared(text).unwrap_or_else(|_| HeaderValue::from_static("0")))
     }
-}
-
-/// Appends the last `digits` of `number` in hexadecimal, 16 at most.
-fn push_hex(text: &mut Vec<u8>, number: u64, digits: usize) {
-    let digit = |place: usize| b"0123456789abcdef"[(number >> (4 * place)) as usize & 0xf];
-    text.extend((0..digits).rev().map(digit));
 }
 
 /// The name of a request that belongs to a trace: `<trace id>-<parent id>`, so that it is found by either.

@@ -76,7 +76,7 @@ impl Range {
             let is_there = rows.contains_key(&row.key[..]);
             assert!(!row.first || !is_there, "{row:?} is not the first");
             match &row.value {
-                Some(value) => drop(rows.insert(row.key.to_bytes(), value.clone())),
+                Some(value) => drop(rows.insert(Bytes::copy_from_slice(&row.key), value.clone())),
                 None => drop(rows.remove(&row.key[..])),
             }
         }

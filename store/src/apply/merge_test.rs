@@ -144,7 +144,12 @@ fn a_neighbour_is_taken_over_with_all_that_it_was() {
         assert_eq!(target.sessions.admit(write, 21, 0, &mut forgotten), repeated);
     }
 
-    let gone: BTreeSet<_> = applied.rows.rows().iter().map(|row| row.key.to_bytes()).collect();
+    let gone: BTreeSet<_> = applied
+        .rows
+        .rows()
+        .iter()
+        .map(|row| Bytes::copy_from_slice(&row.key))
+        .collect();
     let expected = [
         Bytes::copy_from_slice(&keys::range_row(RangeId(2))),
         Bytes::copy_from_slice(&keys::outcomes(RangeId(2), 5)),

@@ -41,7 +41,7 @@ pub(super) fn apply(
         index,
         now_ms: next.millis(),
         next,
-        rows: Rows::for_writes(writes),
+        rows: Rows::with_capacity(writes.len()),
         forgotten: Vec::new(),
         notes: Batch::default(),
         descriptor: state.descriptor.clone(),

@@ -1,8 +1,10 @@
 //! A batch: rows that become visible, and durable, together.
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
-use super::row_key::RowKey;
+/// The stored key of a row. Most keys are short enough to need no allocation.
+pub(super) type RowKey = SmallVec<[u8; 24]>;
 
 /// Rows to write, in order; of several rows for one key the last counts.
 #[derive(Debug, Default)]
@@ -46,27 +48,27 @@ impl Batch {
     }
 
     /// Writes a row.
-    pub fn put(&mut self, key: impl Into<RowKey>, value: Bytes) {
+    pub fn put(&mut self, key: impl AsRef<[u8]>, value: Bytes) {
         self.push(Row {
-            key: key.into(),
+            key: RowKey::from_slice(key.as_ref()),
             value: Some(value),
             first: false,
         });
     }
 
     /// Writes a row whose key has no value; see [`Row::first`].
-    pub fn put_first(&mut self, key: impl Into<RowKey>, value: Bytes) {
+    pub fn put_first(&mut self, key: impl AsRef<[u8]>, value: Bytes) {
         self.push(Row {
-            key: key.into(),
+            key: RowKey::from_slice(key.as_ref()),
             value: Some(value),
             first: true,
         });
     }
 
     /// Removes a row, which need not exist.
-    pub fn delete(&mut self, key: impl Into<RowKey>) {
+    pub fn delete(&mut self, key: impl AsRef<[u8]>) {
         self.push(Row {
-            key: key.into(),
+            key: RowKey::from_slice(key.as_ref()),
             value: None,
             first: false,
         });

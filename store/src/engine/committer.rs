@@ -24,14 +24,19 @@ use tokio::sync::{Notify, watch};
 use super::batch::Batch;
 use super::error::Error;
 use super::fetch::{Fetches, Pace};
-use super::gathering::{Gathering, MAX_COMMIT_BYTES};
 use super::pending::{Drained, Pending, Sequence};
-use super::row_key::KeyMemory;
 use super::thread::DataThread;
 use super::view::View;
 use super::{DATA, Options, Reply};
 use crate::keys;
 use crate::metrics::{self, Stall};
+
+/// Pending bytes that start a commit before the batching interval ends. Larger commits save CPU, but
+/// occupy a core for longer and raise tail latency.
+const COMMIT_THRESHOLD_BYTES: usize = 2 << 20;
+
+/// Maximum bytes in one commit, unless a single batch is larger.
+const MAX_COMMIT_BYTES: usize = 8 << 20;
 
 /// Rows retired under one hold of the lock, so that readers never wait long.
 const RETIRE_ROWS: usize = 64;
@@ -49,7 +54,8 @@ pub(super) struct Shared {
     requests: Mutex<Requests>,
     /// Bytes in `pending`.
     bytes: AtomicUsize,
-    gathering: Gathering,
+    /// [`COMMIT_THRESHOLD_BYTES`], or less if writers would stall before they reach it.
+    commit_threshold: usize,
     /// The thread waits for the first write.
     idle: AtomicBool,
     /// The thread should not go on gathering.
@@ -91,7 +97,7 @@ impl Shared {
             removed: AtomicU64::new(0),
             requests: Mutex::default(),
             bytes: AtomicUsize::new(0),
-            gathering: Gathering::within(options.overlay_bytes),
+            commit_threshold: COMMIT_THRESHOLD_BYTES.min(options.overlay_bytes / 4),
             idle: AtomicBool::new(false),
             urgent: AtomicBool::new(false),
             room: Notify::new(),
@@ -104,7 +110,7 @@ impl Shared {
 
     /// Whether more may gather, as far as it is not a matter of time.
     fn gathers(&self) -> bool {
-        !self.urgent.load(Ordering::SeqCst) && !self.gathering.is_enough(self.pending_bytes())
+        !self.urgent.load(Ordering::SeqCst) && self.pending_bytes() <= self.commit_threshold
     }
 
     /// Why requests are not answered any more.
@@ -150,7 +156,7 @@ impl Committer {
         let added = batch.bytes();
         let bytes = shared.bytes.fetch_add(added, Ordering::Relaxed) + added;
         shared.pending.write().write(batch);
-        let enough = shared.gathering.is_enough(bytes) && !shared.urgent.swap(true, Ordering::SeqCst);
+        let enough = bytes > shared.commit_threshold && !shared.urgent.swap(true, Ordering::SeqCst);
         let idle = shared.idle.load(Ordering::SeqCst) && shared.idle.swap(false, Ordering::SeqCst);
         if enough || idle {
             self.0.wake();
@@ -275,21 +281,19 @@ impl Worker {
         let mut batch = Vec::with_capacity(coalesced.len() + 1);
         let seal = Bytes::copy_from_slice(&self.seal().encode());
         batch.push(change(Bytes::from_static(SEAL_KEY), Some(seal)));
-        let (mut bytes, mut removed, mut ranges) = (0, 0, 0);
-        let mut memory = KeyMemory::for_rows(coalesced.len());
+        let (mut bytes, mut removed) = (0, 0);
         let apart = crate::failpoint::applied_is_written_apart();
         let mut rest = Vec::new();
         for row in coalesced.rows() {
             bytes += row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
             removed += u64::from(row.value.is_none() && row.key.first() == Some(&keys::RECORD));
             let is_of_range = keys::range_of_row(&row.key).is_some();
-            ranges += usize::from(is_of_range);
             let batch = if apart && !is_of_range {
                 &mut rest
             } else {
                 &mut batch
             };
-            batch.push(change(memory.keep(&row.key), row.value.take()));
+            batch.push(change(Bytes::copy_from_slice(&row.key), row.value.take()));
         }
         shared.db.commit(batch)?;
         if apart {
@@ -298,7 +302,6 @@ impl Worker {
         shared.db.persist(PersistMode::Buffer)?;
         failpoint::reached(Step::DataWritten);
         self.commits += 1;
-        shared.gathering.committed(ranges);
         shared.removed.fetch_add(removed, Ordering::Relaxed);
         disk::written(disk::Kind::Wal, bytes as u64);
 

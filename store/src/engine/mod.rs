@@ -14,13 +14,10 @@ mod batch;
 mod committer;
 mod error;
 mod fetch;
-mod gathering;
-mod hash;
 mod opening;
 mod overlay;
 mod pending;
 mod replace;
-mod row_key;
 mod thread;
 mod view;
 
@@ -38,11 +35,9 @@ use tokio::sync::{oneshot, watch};
 pub use batch::{Batch, Row};
 pub use error::{Error, OpenError};
 pub use replace::Replacement;
-pub use row_key::RowKey;
 pub use view::{Rows, View};
 
 use committer::{Committer, Request, Shared};
-pub(crate) use hash::KeyHash;
 
 use crate::metrics::{self, Cache};
 

@@ -12,10 +12,10 @@
 
 use bytes::Bytes;
 use hashbrown::HashTable;
-use smallvec::SmallVec;
+use holdfast_common::clock;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::batch::Row;
-use super::hash::KeyHash;
+use super::batch::{Row, RowKey};
 use super::pending::Sequence;
 use crate::keys::{self, Interval, RECORD};
 
@@ -31,7 +31,8 @@ const MAX_LOOKS: usize = 64;
 /// See the module.
 pub(crate) struct Overlay {
     rows: HashTable<Version>,
-    hash: KeyHash,
+    /// Random, because clients choose the keys and must not be able to choose collisions.
+    seed: u64,
     /// The database holds everything that was written up to here.
     committed: Sequence,
     /// What the rows take that may stay when they are committed.
@@ -47,7 +48,7 @@ pub(crate) struct CacheLimit(usize);
 
 struct Version {
     /// A copy of its own: a slice would keep the first entry that wrote it in memory. Most are short, and here.
-    key: SmallVec<[u8; 24]>,
+    key: RowKey,
     written: Sequence,
     value: Option<Bytes>,
 }
@@ -57,7 +58,7 @@ impl Overlay {
     pub(crate) fn new(cache_limit: usize) -> Self {
         Self {
             rows: HashTable::new(),
-            hash: KeyHash::new(),
+            seed: clock::random_id(),
             committed: 0,
             cached_bytes: 0,
             limit: CacheLimit(cache_limit),
@@ -67,7 +68,9 @@ impl Overlay {
 
     /// The value of `key`, or its removal; none when only the database knows.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
-        let version = self.rows.find(self.hash.of(key), |version| version.is_of(key));
+        let version = self
+            .rows
+            .find(xxh3_64_with_seed(key, self.seed), |version| version.is_of(key));
         Some(version?.value.clone())
     }
 
@@ -77,19 +80,23 @@ impl Overlay {
             return;
         }
         let (key, value) = (&row.key[..], row.value.clone());
-        let (hash, limit) = (self.hash, self.limit);
-        match self.rows.find_mut(hash.of(key), |version| version.is_of(key)) {
+        let (seed, limit) = (self.seed, self.limit);
+        match self
+            .rows
+            .find_mut(xxh3_64_with_seed(key, seed), |version| version.is_of(key))
+        {
             Some(version) => {
                 self.cached_bytes -= version.cached_bytes(limit);
                 (version.written, version.value) = (written, value);
                 self.cached_bytes += version.cached_bytes(limit);
             }
             None => {
-                let key = SmallVec::from_slice(key);
+                let key = row.key.clone();
                 let version = Version { key, written, value };
                 self.cached_bytes += version.cached_bytes(limit);
-                let hash_of = |version: &Version| hash.of(&version.key);
-                self.rows.insert_unique(hash.of(&version.key), version, hash_of);
+                let hash_of = |version: &Version| xxh3_64_with_seed(&version.key, seed);
+                self.rows
+                    .insert_unique(xxh3_64_with_seed(&version.key, seed), version, hash_of);
             }
         }
     }
@@ -108,7 +115,7 @@ impl Overlay {
             let key = &row.key[..];
             let found = self
                 .rows
-                .find_entry(self.hash.of(key), |version| version.is_of(key));
+                .find_entry(xxh3_64_with_seed(key, self.seed), |version| version.is_of(key));
             if let Ok(found) = found
                 && found.get().written <= upto
                 && found.get().cached_bytes(limit) == 0
@@ -192,7 +199,7 @@ mod tests {
     fn record(key: &str, value: Option<&str>) -> Row {
         let key = [&[RECORD], key.as_bytes()].concat();
         Row {
-            key: Bytes::from(key).into(),
+            key: Bytes::from(key)[..].into(),
             value: value.map(|value| value.to_owned().into()),
             first: false,
         }
@@ -220,7 +227,7 @@ mod tests {
         overlay.insert(&record("b", None), 1);
         overlay.insert(
             &Row {
-                key: (*b"\x01range").into(),
+                key: (*b"\x01range")[..].into(),
                 value: Some("1".into()),
                 first: false,
             },
@@ -294,8 +301,8 @@ mod tests {
         let rows = ["a", "b", "c"].map(|key| record(key, Some("1")));
         overlay.retire(rows.iter(), 1);
         let interval = Interval {
-            start: record("b", None).key.to_bytes(),
-            end: record("z", None).key.to_bytes(),
+            start: Bytes::copy_from_slice(&record("b", None).key),
+            end: Bytes::copy_from_slice(&record("z", None).key),
         };
         overlay.forget(&[interval]);
         assert_eq!(value(&overlay, "a"), Some(Some("1".into())));

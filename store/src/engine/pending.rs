@@ -4,7 +4,6 @@
 //! off the queue in order, commits them, and only then retires their rows from the overlay, each only if no newer write
 //! of that key has come meanwhile. So between the two lookups of a reader a value is never missing from both.
 
-use std::cmp::Ordering;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
@@ -120,16 +119,15 @@ impl Drained {
         let mut versions: Vec<Version<'_>> = Vec::with_capacity(count);
         let in_order = self.batches.iter_mut().flat_map(Batch::rows_mut);
         versions.extend(in_order.zip(0..).map(|(row, at)| Version {
-            head: Head::of(&row.key),
             is_known: !row.first,
             row,
             at,
         }));
         // The newest of a key first. They must be in the order of their keys anyway: neighbours are found faster in the
         // memtable one after the other.
-        versions.sort_unstable_by(|a, b| a.cmp_key(b).then(b.at.cmp(&a.at)));
+        versions.sort_unstable_by(|a, b| a.row.key.cmp(&b.row.key).then(b.at.cmp(&a.at)));
         versions.dedup_by(|older, newest| {
-            let is_same = older.cmp_key(newest).is_eq();
+            let is_same = older.row.key == newest.row.key;
             if is_same {
                 // The database has what the oldest of them met. One that came later may have met nothing because of a removal among them,
                 // which the database has yet to see.
@@ -138,14 +136,11 @@ impl Drained {
             is_same
         });
         let newest = versions.into_iter().map(|version| {
-            let Version {
-                head, row, is_known, ..
-            } = version;
-            // Told from what is at hand: a long key lies elsewhere.
-            let cached = limit.cached_bytes(Some(&head.first()), row.key.len(), row.value.as_ref());
+            let Version { row, is_known, .. } = version;
+            let cached = limit.cached_bytes(row.key.first(), row.key.len(), row.value.as_ref());
             Newest {
                 lives: row.value.is_some() || is_known,
-                passes: cached == 0 && !keys::is_note(head.first()),
+                passes: cached == 0 && !row.key.first().is_some_and(|tag| keys::is_note(*tag)),
                 row,
             }
         });
@@ -153,55 +148,13 @@ impl Drained {
     }
 }
 
-/// One version of a row, with what it is sorted by at hand.
+/// One version of a row.
 struct Version<'a> {
-    head: Head,
     row: &'a mut Row,
     /// Its place among all that were drained.
     at: usize,
     /// The database may have the key.
     is_known: bool,
-}
-
-impl Version<'_> {
-    fn cmp_key(&self, other: &Self) -> Ordering {
-        match self.head.cmp(&other.head) {
-            Ordering::Equal if !self.head.is_whole() => self.row.key[..].cmp(&other.row.key[..]),
-            order => order,
-        }
-    }
-}
-
-/// The first bytes of a key: they tell most keys apart without a look at where the rest of them lies.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Head([u64; 3]);
-
-impl Head {
-    /// How many bytes of a key it has. One more tells the key's length, or that it is longer.
-    const BYTES: usize = 23;
-
-    fn is_whole(self) -> bool {
-        usize::from(self.0[2] as u8) <= Self::BYTES
-    }
-
-    /// The key's first byte.
-    fn first(self) -> u8 {
-        self.0[0].to_be_bytes()[0]
-    }
-
-    /// Big endian, filled up with zeroes: never orders two keys otherwise than their bytes do, but may call long ones equal.
-    fn of(key: &[u8]) -> Self {
-        let mut bytes = [0; Self::BYTES + 1];
-        let len = key.len().min(Self::BYTES);
-        bytes[Self::BYTES] = key.len().min(Self::BYTES + 1) as u8;
-        bytes[..len].copy_from_slice(&key[..len]);
-        let (words, _) = bytes.as_chunks::<8>();
-        let mut head = [0; 3];
-        for (place, word) in head.iter_mut().zip(words) {
-            *place = u64::from_be_bytes(*word);
-        }
-        Self(head)
-    }
 }
 
 /// What is left of drained batches: the newest row of every key.
@@ -216,8 +169,7 @@ struct Newest<'a> {
 }
 
 impl Coalesced<'_> {
-    /// The rows that the database must see, in the order of their keys. Their values are for the taking: to clone one is to wait for memory that
-    /// no cache has any more.
+    /// The rows that the database must see, in the order of their keys. The caller may take their values.
     pub(crate) fn rows(&mut self) -> impl Iterator<Item = &mut Row> {
         let living = self.0.iter_mut().filter(|newest| newest.lives);
         living.map(|newest| &mut *newest.row)

@@ -61,7 +61,7 @@ impl Range {
         let mut rows = self.rows.0.borrow_mut();
         for row in applied.rows.rows() {
             match &row.value {
-                Some(value) => drop(rows.insert(row.key.to_bytes(), value.clone())),
+                Some(value) => drop(rows.insert(bytes::Bytes::copy_from_slice(&row.key), value.clone())),
                 None => drop(rows.remove(&row.key[..])),
             }
         }

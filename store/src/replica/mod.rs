@@ -118,8 +118,6 @@ pub(crate) struct Replica {
     writes: Writes,
     /// The last term whose lease this replica gave up, to hand its leadership over; 0 for none.
     renounced_term: AtomicU64,
-    /// How it counts in the last configuration that it was asked about.
-    voting: Mutex<Option<(Arc<StoredMembership>, Voting)>>,
     /// What is asked of it.
     pub load: Meter,
     freshness: Freshness,
@@ -172,7 +170,6 @@ impl Replica {
             merging: Notify::new(),
             writes: Writes::new(site.waiting),
             renounced_term: AtomicU64::new(0),
-            voting: Mutex::default(),
             load: Meter::default(),
             freshness: Freshness::default(),
             retention: Mutex::default(),
@@ -234,7 +231,7 @@ impl Replica {
         Standing {
             term: vote.leader_id().term,
             leads: vote.is_committed() && vote.leader_id().node_id() == &self.id && metrics.state.is_leader(),
-            voting: self.voting(&metrics.membership_config),
+            voting: voting(metrics.membership_config.membership(), self.id),
             applied_term: metrics
                 .last_applied
                 .as_ref()
@@ -243,20 +240,6 @@ impl Replica {
                 .last_quorum_acked
                 .map(|acked| acked.into_inner().elapsed()),
             renounced_term: self.renounced_term.load(Ordering::Acquire),
-        }
-    }
-
-    /// How it counts in `membership`. That is asked at each read, and takes memory that no cache has where thousands of ranges are read: so the
-    /// last answer is kept.
-    fn voting(&self, membership: &Arc<StoredMembership>) -> Voting {
-        let mut last = self.voting.lock();
-        match &*last {
-            Some((known, voting)) if Arc::ptr_eq(known, membership) => *voting,
-            _ => {
-                let voting = voting(membership.membership(), self.id);
-                *last = Some((membership.clone(), voting));
-                voting
-            }
         }
     }
 
