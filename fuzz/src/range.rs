@@ -140,7 +140,7 @@ impl Range {
         for row in rows.rows() {
             let mut stored = self.rows.0.borrow_mut();
             match &row.value {
-                Some(value) => drop(stored.insert(row.key.to_bytes(), value.clone())),
+                Some(value) => drop(stored.insert(Bytes::copy_from_slice(&row.key), value.clone())),
                 None => drop(stored.remove(&row.key[..])),
             }
         }

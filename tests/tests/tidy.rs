@@ -118,3 +118,16 @@ fn the_router_carries_neither_consensus_nor_storage() {
         );
     }
 }
+
+/// A path dependency or a `[patch]` has no `source` in the lock file, and a fork has a git source.
+#[test]
+fn all_dependencies_are_published_crates() {
+    for lock_file in ["Cargo.lock", "fuzz/cargo-fuzz/Cargo.lock"] {
+        let text = fs::read_to_string(Path::new(ROOT).join(lock_file)).expect("a lock file");
+        for package in text.split("[[package]]").skip(1) {
+            let is_ours = package.contains("name = \"holdfast");
+            let is_published = package.contains("source = \"registry+");
+            assert!(is_ours || is_published, "{lock_file}: {package}");
+        }
+    }
+}
