@@ -60,7 +60,11 @@ async fn nobody_is_to_take_over_where_no_majority_has_faster_disks() {
     let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
     let leader = cluster.store(1).host.replica(FIRST).unwrap();
     cluster.same_applied(&[1, 2, 3]).await;
-    assert_eq!(leader.faster_successor(), None, "it has everything on disk");
+    // The followers can commit an entry before the leader's own fsync has returned.
+    eventually("the leader has everything on disk", || async {
+        leader.faster_successor().is_none().then_some(())
+    })
+    .await;
 
     let hanging = [1, 2].map(|store| cluster.hang(store));
     let (address, target) = cluster.target(&key("a")).unwrap();

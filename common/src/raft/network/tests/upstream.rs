@@ -1,15 +1,19 @@
 //! openraft behaviour that Holdfast's safety or liveness depends on. These tests fail if an upgrade
 //! changes it. `docs/upstream.md` explains each case.
 
+use std::task::Poll;
+
+use futures::{StreamExt, stream};
 use openraft::ChangeMembers;
 use openraft::network::{RPCOption, RaftNetworkV2};
+use openraft::raft::AppendEntriesRequest;
 use openraft::type_config::TypeConfigExt;
 
 use super::cluster::{Cluster, PATIENCE, metrics, patient, replica, same, until, write};
 use super::voting::{candidacy, orphan};
 use crate::ids::StoreId;
 use crate::raft::network::RaftTimings;
-use crate::raft::types::{Node, TypeConfig};
+use crate::raft::types::{Node, TypeConfig, Vote};
 
 /// Leases and ReadIndex count from the time at which an acknowledged request was sent. An old
 /// response must not be credited to a newer request that ends at the same entry.
@@ -121,5 +125,28 @@ async fn randomized_timeouts_resolve_a_split_vote() {
             .any(|candidate| metrics(candidate).state.is_leader())
     };
     until("one of them is elected", elected).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn retries_to_an_unreachable_follower_read_no_entries() {
+    let cluster = Cluster::start(2).await;
+    cluster.world.isolate(2);
+    let mut peer = cluster.process(1).line(1, replica(1, 1), replica(1, 2), 2).await;
+    let first = stream::iter([AppendEntriesRequest {
+        vote: Vote::new_committed(1, replica(1, 1)),
+        prev_log_id: None,
+        leader_commit: None,
+        entries: Vec::new(),
+    }]);
+    let responses = peer.stream_append(first, RPCOption::new(PATIENCE)).await;
+    assert!(matches!(responses.expect("opens").next().await, Some(Err(_))));
+
+    let unread = stream::poll_fn(|_| -> Poll<Option<_>> { panic!("the log was read") });
+    assert!(
+        peer.stream_append(unread, RPCOption::new(PATIENCE))
+            .await
+            .is_err()
+    );
     cluster.stop().await;
 }
