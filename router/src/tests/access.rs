@@ -90,7 +90,6 @@ fn operations(place: &'static str) -> Vec<Case> {
         case("GET", &format!("/v1/kv?end={place}k"), "", &everything),
         case("GET", "/v1/kv", "", &everything),
         case("GET", "/v1/kv?keys_only=true&reverse=true", "", &everything),
-        // The stores here know neither exports nor watches, which is found out by those who may ask for one.
         case("GET", &format!("/v1/export?prefix={place}"), "", &read),
         case("GET", "/v1/export", "", &everything),
         case("GET", &format!("/v1/watch?prefix={place}"), "", &read),
@@ -145,7 +144,11 @@ fn oracle((_, right, prefixes): (&str, Right, &[&str]), (writes, place): (bool, 
 /// Sends a request in the name of a token.
 async fn ask_as(client: &mut Client, token: &str, method: &str, path: &str, body: &[u8]) -> Answer {
     let header = format!("authorization: Bearer {token}");
-    client.send(method, path, &[&header], body).await
+    client.request(method, path, &[&header], body).await;
+    // The body of a watch never ends.
+    client
+        .answer(method == "HEAD" || path.starts_with("/v1/watch"))
+        .await
 }
 
 fn tell(router: &Running, news: Rules) {

@@ -68,6 +68,12 @@ impl Client {
 
     /// Sends a request with these header lines, and reads its answer.
     pub(super) async fn send(&mut self, method: &str, path: &str, headers: &[&str], body: &[u8]) -> Answer {
+        self.request(method, path, headers, body).await;
+        self.answer(method == "HEAD").await
+    }
+
+    /// Sends a request without reading the response.
+    pub(super) async fn request(&mut self, method: &str, path: &str, headers: &[&str], body: &[u8]) {
         let mut request = format!("{method} {path} HTTP/1.1\r\nhost: router\r\n");
         for header in headers {
             request.push_str(header);
@@ -79,7 +85,6 @@ impl Client {
         request.push_str("\r\n");
         self.write(request.as_bytes()).await;
         self.write(body).await;
-        self.answer(method == "HEAD").await
     }
 
     pub(super) async fn get(&mut self, path: &str) -> Answer {

@@ -143,6 +143,7 @@ async fn a_conflict_enters_the_window_only_if_the_follower_lags_far() {
     for (commit, after) in [(9 * FULL, Lag::Large(id(7))), (7, Lag::Small)] {
         let mut bench = bench();
         bench.ask(append(7, 8, commit));
+        bench.input.close_channel();
         assert_eq!(bench.acknowledged(), None);
         bench.script.answer(0, Ok(Appended::Conflict(None)));
         assert!(matches!(bench.pipeline.next().await, Some(Ok(Err(_)))));
