@@ -5,6 +5,9 @@
 bench_profile := "dist"
 bench_dir := env("CARGO_TARGET_DIR", "target") / bench_profile
 
+# Long test runs repay the time it takes to optimize the store and the router.
+optimized := "--config profile.dev.package.holdfast-store.opt-level=1 --config profile.dev.package.holdfast-router.opt-level=1"
+
 [private]
 default:
     @just --list
@@ -72,33 +75,33 @@ test *args:
 # Minutes of load and change on real processes, with figures; `just endurance growth` runs one of them, HOLDFAST=PATH names another build
 endurance *args:
     @# Their clients are optimised: else these take half of the machine, and measure themselves.
-    cargo test --config profile.dev.package.holdfast-tests.opt-level=2 \
+    cargo test {{optimized}} --config profile.dev.package.holdfast-tests.opt-level=2 \
         --workspace --features holdfast-tests/endurance --test endurance -- --test-threads 1 --nocapture {{args}}
 
 # Clusters with networks of their own that are broken on purpose (kills, pauses, partitions, loss, clocks, disks) while splits, merges
 # and moves go on, and checkers for what clients were told; `just faults --minutes 30 --seed 7 --harshness 2`. Needs root, and
 # Debian's packages iproute2, nftables, strace and faketime
 faults *args:
-    cargo test --workspace --features holdfast-tests/faults --test faults -- {{args}}
+    cargo test {{optimized}} --workspace --features holdfast-tests/faults --test faults -- {{args}}
 
 # The cluster in one thread, on simulated networks, disks and clocks, one play a seed; `just sim --seeds 2000`, `just sim --seed 7
 # --log info` plays one again and shows what the machines log
 sim *args:
-    cargo test --workspace --test sim -- {{args}}
+    cargo test {{optimized}} --workspace --test sim -- {{args}}
 
 # Processes that end at each step of theirs between which that matters, and again while they recover; `just sim-falls 20`
 sim-falls times="1":
-    cargo test --workspace --test sim -- --falls {{times}} --seeds 200
+    cargo test {{optimized}} --workspace --test sim -- --falls {{times}} --seeds 200
 
 # Planted bugs, each of which the simulation has to find
 sim-planted:
-    cargo test --workspace --test sim -- --seeds 40 --planted syncs-skipped
-    cargo test --workspace --test sim -- --seeds 40 --planted syncs-skipped --power-alone
-    cargo test --workspace --test sim -- --seeds 40 --planted applied-apart
-    cargo test --workspace --test sim -- --seeds 40 --planted wiped-id-reused --wipes
-    cargo test --workspace --test sim -- --seeds 40 --planted merge-fence-ignored
-    cargo test --workspace --test sim -- --seeds 40 --planted forgetting-hidden
-    cargo test --workspace --test sim -- --seeds 40 --planted locks-ignored
+    cargo test {{optimized}} --workspace --test sim -- --seeds 40 --planted syncs-skipped
+    cargo test {{optimized}} --workspace --test sim -- --seeds 40 --planted syncs-skipped --power-alone
+    cargo test {{optimized}} --workspace --test sim -- --seeds 40 --planted applied-apart
+    cargo test {{optimized}} --workspace --test sim -- --seeds 40 --planted wiped-id-reused --wipes
+    cargo test {{optimized}} --workspace --test sim -- --seeds 40 --planted merge-fence-ignored
+    cargo test {{optimized}} --workspace --test sim -- --seeds 40 --planted forgetting-hidden
+    cargo test {{optimized}} --workspace --test sim -- --seeds 40 --planted locks-ignored
 
 # Decoders under input that libFuzzer makes up, so many seconds for each target or for one: `just fuzz 600 range`. `cargo test` runs the
 # corpus and some changes of it besides
