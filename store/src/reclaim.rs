@@ -123,13 +123,16 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
 fn look(host: &Host) -> Seen {
     let replicas = host.replicas();
     let sizes = replicas.iter().map(|replica| replica.shared.read().size_bytes);
-    let alive = sizes.sum();
+    let alive: u64 = sizes.sum();
+    let stats = host.site.engine.stats();
+    // SSTs are compressed, so their size can be the tighter bound on the compaction's output.
+    let on_disk = stats.tables.iter().map(|table| table.bytes).sum();
     Seen {
         refuses: host.site.disk.refuses_puts(),
         removed: host.site.engine.removed(),
-        rows: host.site.engine.stats().entries,
+        rows: stats.entries,
         alive,
-        fits: alive < host.site.disk.free(),
+        fits: alive.min(on_disk) < host.site.disk.free(),
     }
 }
 

@@ -1,8 +1,8 @@
 //! The compaction thread.
 //!
 //! fjall's workers treat a full disk as fatal, cannot be cancelled, compact only after a flush, and
-//! spin if there are several. So fjall gets a strategy that never merges, and this thread calls
-//! lsm-tree's leveled compaction. A compaction filter, which lsm-tree calls for each value, aborts
+//! spin if there are several. So fjall gets a strategy with very high thresholds, and this thread
+//! calls lsm-tree's leveled compaction. A compaction filter, which lsm-tree calls for each value, aborts
 //! a compaction when the disk is almost full or the database closes.
 
 use std::io::{self, ErrorKind};
@@ -35,14 +35,18 @@ const CHECK_BYTES: usize = 1 << 20;
 /// may be smaller, and writes will stall soon.
 const URGENT_RUNS: usize = 12;
 
-/// Minimum delay before a compaction that ran out of space is retried.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Bounds of the delay before a compaction that ran out of space is retried. No compaction runs
+/// during the delay, so it must stay short: commits stall if level 0 fills up meanwhile.
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// State that the compaction filter shares with the database.
 pub(super) struct Control {
     dir: PathBuf,
     /// [`MIN_FREE_BYTES`], except in tests.
     pub(super) min_free_bytes: AtomicU64,
+    /// Size of the memtables that are being flushed. A compaction leaves this much space for them.
+    pub(super) flushing_bytes: AtomicU64,
     is_stopped: AtomicBool,
     /// A compaction is writing SSTs and has not touched the manifest, so an error changes nothing.
     is_abortable: AtomicBool,
@@ -53,6 +57,7 @@ impl Control {
         Self {
             dir: dir.to_owned(),
             min_free_bytes: AtomicU64::new(MIN_FREE_BYTES),
+            flushing_bytes: AtomicU64::new(0),
             is_stopped: AtomicBool::new(false),
             is_abortable: AtomicBool::new(false),
         }
@@ -74,8 +79,8 @@ impl Control {
     }
 }
 
-/// The strategy for fjall's worker, with thresholds that are never reached. It still moves an SST
-/// that overlaps no other.
+/// The strategy for fjall's worker. It would merge level 0 at 255 SSTs, but commits and ingestions
+/// stall long before that. It still moves an SST that overlaps no other.
 pub(super) fn disabled() -> Arc<Leveled> {
     let strategy = Leveled::default().with_l0_threshold(u8::MAX);
     Arc::new(strategy.with_table_target_size(1 << 50))
@@ -127,7 +132,8 @@ impl CompactionFilter for Filter {
         self.unchecked_bytes += item.key().len() + item.value()?.len();
         if self.unchecked_bytes >= CHECK_BYTES {
             self.unchecked_bytes = 0;
-            if !self.control.has_space(0) {
+            let flushing_bytes = self.control.flushing_bytes.load(Ordering::Relaxed);
+            if !self.control.has_space(flushing_bytes) {
                 return Err(io::Error::from(ErrorKind::StorageFull).into());
             }
         }
@@ -156,17 +162,17 @@ pub(super) fn run(shared: &Shared) -> Result<()> {
         let request = signals.full_compaction.take();
         drop(signals);
 
-        let started = clock::now();
         let mut outcome = Ok(true);
         if let Some(reply) = request {
             outcome = compact_fully(shared).inspect(|is_done| _ = reply.send(*is_done));
         }
+        let started = clock::now();
         let outcome = outcome.and_then(|_| compact_due(shared));
         if shared.control.is_stopped() {
             return Ok(());
         }
         // A failed attempt takes space from other writers, so most of the time is spent waiting.
-        retry_after = (!outcome?).then(|| RETRY_DELAY + 8 * started.elapsed());
+        retry_after = (!outcome?).then(|| (8 * started.elapsed()).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY));
     }
 }
 

@@ -14,6 +14,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 use std::{io, mem};
@@ -40,7 +41,7 @@ const CLEANUP_POLL: Duration = Duration::from_millis(500);
 const MAX_JOURNALS: usize = 3;
 
 /// Upper bound for the memtable size, in bytes. It bounds the WAL that a restart replays.
-const MAX_MEMTABLE_BYTES: u64 = 1 << 30;
+const MAX_MEMTABLE_BYTES: u64 = 512 << 20;
 
 /// An open fjall database and its background threads.
 pub(super) struct Fjall {
@@ -208,7 +209,12 @@ impl Shared {
             tracing::error!(%error, "updating the set of memtables and SSTs failed; writes will fail");
             self.fail(None);
         })?;
-        self.signal(|signals| (signals.needs_compaction, signals.needs_cleanup) = (true, true));
+        self.signal(|signals| {
+            let versions = self.keyspaces.iter().map(Keyspace::version);
+            let sealed = versions.filter_map(|version| Some(version.sealed.as_ref()?.size()));
+            self.control.flushing_bytes.store(sealed.sum(), Ordering::Relaxed);
+            (signals.needs_compaction, signals.needs_cleanup) = (true, true);
+        });
         Ok(())
     }
 
@@ -433,7 +439,7 @@ impl Ingestion for FjallIngestion<'_> {
     fn finish(self: Box<Self>) -> Result<()> {
         let Self { tables, mut job } = *self;
         let shared = job.shared;
-        let mut writer = shared.writer.lock();
+        let mut writer = shared.admit()?;
         // lsm-tree would flush the memtable itself, without syncing or rotating the WAL.
         if !shared.seal_all(&mut writer)? {
             return Err(io::Error::from(io::ErrorKind::StorageFull).into());

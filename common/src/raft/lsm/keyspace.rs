@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::{fs, io, mem};
 
-use fjall::{AbstractTree as _, Result, SeqNo};
+use fjall::{AbstractTree as _, AnyTree, Result, SeqNo};
 use parking_lot::{Mutex, RwLock};
 
 use super::Stats;
@@ -12,6 +12,9 @@ use super::version::{Version, VersionAt};
 
 /// fjall blocks a commit, with no way to fail, while level 0 has this many runs.
 const STALL_RUNS: usize = 30;
+
+/// SSTs in level 0 at which writes stall, well below the 255 at which fjall's worker would merge.
+const STALL_TABLES: usize = 128;
 
 /// Unflushed data at which commits stall, in multiples of the memtable size.
 const STALL_MEMTABLES: usize = 4;
@@ -101,7 +104,9 @@ impl Keyspace {
     /// True if level 0 is full, counting the run that a running flush will add.
     pub(super) fn is_l0_full(&self) -> bool {
         let version = &self.current.read().version;
-        version.l0_runs + usize::from(version.sealed.is_some()) >= STALL_RUNS
+        // Tables are listed by level.
+        let l0_tables = version.tables.partition_point(|table| table.level == 0);
+        l0_tables >= STALL_TABLES || version.l0_runs + usize::from(version.sealed.is_some()) >= STALL_RUNS
     }
 
     pub(super) fn is_stalled(&self) -> bool {
@@ -166,8 +171,21 @@ impl Keyspace {
         let mut versions = self.retired.lock().clone();
         versions.push(self.version());
         let tables = versions.iter().flat_map(|version| &version.tables);
-        let live: HashSet<u64> = tables.map(|table| table.id).collect();
+        let mut live: HashSet<u64> = tables.map(|table| table.id).collect();
         let listed = fs::read_dir(self.inner.path().join("tables"))?.collect::<io::Result<Vec<_>>>()?;
+        // A very large ingestion can make fjall's worker merge, which is not a job of ours. If that
+        // merge wrote one of the listed files, it is either still running or in the tree's version.
+        if matches!(&self.inner.tree, AnyTree::Standard(tree) if tree.is_compacting()) {
+            files.has_orphans = true;
+            return Ok(false);
+        }
+        live.extend(
+            self.inner
+                .tree
+                .current_version()
+                .iter_tables()
+                .map(|table| table.id()),
+        );
         // Table IDs are not reused, so new jobs cannot create any of the listed files.
         drop(files);
         for file in listed {

@@ -42,8 +42,8 @@ pub struct Options {
     pub keyspaces: Vec<(&'static str, Option<GarbageFilter>)>,
     /// Size of the block cache, in bytes.
     pub cache_bytes: u64,
-    /// Size at which a memtable is flushed, in bytes. Commits stall while the memtables of a
-    /// keyspace hold four times as much.
+    /// Size at which a memtable is flushed, in bytes. Commits stall while a flush is running and
+    /// the memtables of the keyspace hold four times as much.
     pub memtable_bytes: u64,
     /// Enables LZ4 for large WAL records and for the lower levels.
     pub compression: bool,

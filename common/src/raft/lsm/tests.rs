@@ -400,3 +400,26 @@ fn a_keyspace_that_fills_slowly_does_not_pin_the_wal() {
         !dir.path().join("0.jnl").exists()
     });
 }
+
+/// Ingested SSTs that do not overlap form a single run, so the limit on runs does not bound them.
+#[test]
+fn level_0_is_full_before_fjall_would_merge_it() {
+    let (_dir, db, gate) = compacting();
+    let ingest = |number: usize| {
+        let mut ingestion = db.ingest(0).expect("started");
+        let key = format!("key-{number:03}");
+        ingestion
+            .write(key.as_bytes(), Some(Bytes::new()))
+            .expect("written");
+        ingestion.finish().expect("ingested");
+    };
+    let is_full = (0..200).any(|number| {
+        ingest(number);
+        db.shared.keyspaces[0].is_l0_full()
+    });
+    let runs = db.stats(0).l0_runs;
+    gate.set_closed(false);
+    assert!(is_full && runs < 30, "{runs} runs");
+    ingest(200);
+    assert_eq!(db.get(0, b"key-200").expect("read"), Some(Bytes::new()));
+}
