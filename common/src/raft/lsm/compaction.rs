@@ -211,6 +211,11 @@ fn compact_fully(shared: &Shared) -> Result<bool> {
         let levels = tables.iter().map(|table| table.level).chain([LEVELS - 1]);
         let mut levels: Vec<_> = levels.filter_map(|level| u8::try_from(level).ok()).collect();
         levels.dedup();
+        if !tables.is_empty() && levels.len() == 1 {
+            // An SST that overlaps no other is moved to the last level without being rewritten, so
+            // it may still hold garbage. With no level to merge into it, merge it with itself.
+            levels.push(levels[0]);
+        }
         for pair in levels.windows(2) {
             if !compact(shared, keyspace, Arc::new(PullDown(pair[0], pair[1])))? {
                 is_done = false;

@@ -22,6 +22,20 @@ async fn compaction_drops_purged_entries() {
     assert_eq!(read(&log, 0..9999).await, span(1, 900..=999));
 }
 
+#[tokio::test]
+async fn reclaiming_space_rewrites_the_last_level() {
+    let dir = directory();
+    let engine = open(dir.path());
+    let mut log = group(&engine, 1);
+    append_range(&mut log, 1, 0..=99).await;
+    assert!(engine.reclaim_space().await);
+    assert_eq!(on_disk(&engine, 1), (0..=99).collect::<Vec<_>>());
+
+    log.purge(id(1, 89)).await.expect("purged");
+    assert!(engine.reclaim_space().await);
+    assert_eq!(on_disk(&engine, 1), (90..=99).collect::<Vec<_>>());
+}
+
 /// After a power cut the log may begin where it did before the purge.
 #[tokio::test]
 async fn entries_stay_until_their_purge_is_on_disk() {
