@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use crate::{
-    InvalidWorkload,
-    workload::{Consistency, Distribution, Kind, Workload},
-};
+use crate::InvalidWorkload;
+use crate::workload::{Consistency, Distribution, Kind, Workload};
 
 /// Command-line arguments that describe a workload; flatten them into a command that knows its target.
 #[derive(Clone, Debug, clap::Args)]
@@ -96,8 +94,9 @@ fn seconds(text: &str) -> Result<f64, String> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use clap::Parser;
+
+    use super::*;
 
     #[derive(clap::Parser)]
     struct Command {

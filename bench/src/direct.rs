@@ -1,17 +1,16 @@
 //! Clients that ask stores themselves, by a router inside the generator: what a program gets that embeds one.
 
-use std::{ops::Range, sync::Arc};
+use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{TryStreamExt, future};
 use holdfast_router::embedded::{self, Condition, Embedded, Settings, Span};
 
-use crate::{
-    Error,
-    keys::Key,
-    session::{Answer, Failure},
-    workload::Consistency,
-};
+use crate::Error;
+use crate::keys::Key;
+use crate::session::{Answer, Failure};
+use crate::workload::Consistency;
 
 /// One client. Those of a thread share its router.
 #[derive(Debug)]

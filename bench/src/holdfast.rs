@@ -1,17 +1,18 @@
 //! Clients of a Holdfast cluster on the wire: each with a connection of its own, or several to one.
 
-use std::{io, net::ToSocketAddrs, ops::Range, sync::Arc};
+use std::io;
+use std::net::ToSocketAddrs;
+use std::ops::Range;
+use std::sync::Arc;
 
 use http::Method;
 
-use crate::{
-    Error,
-    http::{Access, Connection, Endpoint, Party},
-    keys::Key,
-    seat::{REDIAL_PAUSE, Seat},
-    session::{Answer, Failure},
-    workload::Consistency,
-};
+use crate::Error;
+use crate::connection_handle::{REDIAL_PAUSE, Seat};
+use crate::http::{Access, Connection, Endpoint, Party};
+use crate::keys::Key;
+use crate::session::{Answer, Failure};
+use crate::workload::Consistency;
 
 /// The routers of a cluster, and how clients are connected to them: they spread over the routers and move on to the next when
 /// one fails.

@@ -22,34 +22,34 @@
 #![forbid(unsafe_code)]
 
 mod args;
+mod connection_handle;
 mod direct;
-mod driver;
 #[cfg(feature = "etcd")]
 pub mod etcd;
+mod generator;
 mod holdfast;
 pub mod http;
 mod keys;
 mod library;
-mod loading;
 mod pacing;
-mod plan;
+mod preload;
 mod recorder;
 mod report;
-mod seat;
+mod runner;
 mod session;
 mod workload;
 mod zipf;
 
 pub use args::{LoadArgs, sharing};
-pub use driver::run;
 pub use holdfast::Routes;
 /// How a [`Target::Direct`] is joined.
 pub use holdfast_router::embedded::Settings as Membership;
 pub use http::Access;
 pub use keys::{Key, KeySpace};
 pub use library::Routers;
-pub use loading::load;
+pub use preload::load;
 pub use report::{Latency, LoadReport, OperationReport, Report};
+pub use runner::run;
 pub use session::{Failure, Target};
 pub use workload::{Consistency, Distribution, InvalidWorkload, Kind, Workload, Ycsb};
 

@@ -2,16 +2,13 @@
 
 use std::ops::Range;
 
+use futures::{TryStreamExt, future};
 use holdfast_client::{Client, Error as ClientError, Options, Scan};
 
-use futures::{TryStreamExt, future};
-
-use crate::{
-    Error,
-    keys::Key,
-    session::{Answer, Failure},
-    workload::Consistency,
-};
+use crate::Error;
+use crate::keys::Key;
+use crate::session::{Answer, Failure};
+use crate::workload::Consistency;
 
 /// How old a stale read may be: as old as may be asked for.
 const ANY_AGE: std::time::Duration = std::time::Duration::from_secs(24 * 60 * 60);

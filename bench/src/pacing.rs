@@ -1,15 +1,14 @@
 //! When a client's next request is due: at once in the closed loop, at fixed instants in the open loop.
 
-use std::{
-    io,
-    ops::Range,
-    time::{Duration, Instant},
-};
+use std::io;
+use std::ops::Range;
+use std::time::{Duration, Instant};
 
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
-use tokio::{io::AsyncReadExt, net::unix::pipe};
+use tokio::io::AsyncReadExt;
+use tokio::net::unix::pipe;
 
 /// The pace of one client.
 #[derive(Debug)]

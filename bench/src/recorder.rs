@@ -3,14 +3,13 @@
 //! One recorder serves all clients of a thread: a histogram apiece would take a quarter of a megabyte of cache from the
 //! cluster for each of hundreds of clients. The recorders are merged when the run is over.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-use crate::{
-    plan::Operation,
-    session::{Answer, Failure},
-};
+use crate::generator::Operation;
+use crate::session::{Answer, Failure};
 
 /// Longest latency told apart, in microseconds; longer ones count as this.
 const MAX_LATENCY_MICROS: u64 = 600_000_000;

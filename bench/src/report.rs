@@ -1,12 +1,16 @@
 //! What a run found, as JSON and as a table.
 
-use std::{collections::BTreeMap, fmt};
+use std::collections::BTreeMap;
+use std::fmt;
 
-use comfy_table::{CellAlignment, Table, presets::UTF8_FULL_CONDENSED};
+use comfy_table::presets::UTF8_FULL_CONDENSED;
+use comfy_table::{CellAlignment, Table};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use crate::{recorder::Recorder, session::Target, workload::Workload};
+use crate::recorder::Recorder;
+use crate::session::Target;
+use crate::workload::Workload;
 
 /// The outcome of one run.
 #[derive(Clone, Debug, Serialize)]
@@ -232,11 +236,9 @@ mod tests {
     }
 
     use super::*;
-    use crate::{
-        recorder::Sort,
-        session::{Answer, Failure},
-        workload::Kind,
-    };
+    use crate::recorder::Sort;
+    use crate::session::{Answer, Failure};
+    use crate::workload::Kind;
 
     fn report() -> Report {
         let mut workload = Workload::new(Kind::Mixed { read_percent: 50 });

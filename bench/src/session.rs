@@ -2,15 +2,13 @@
 
 use std::io;
 
-use crate::{
-    Error, Membership,
-    direct::{self, DirectSession},
-    holdfast::{HoldfastSession, Routes},
-    http::{Access, RequestError},
-    keys::Key,
-    library::{LibrarySession, Routers},
-    workload::Consistency,
-};
+use crate::direct::{self, DirectSession};
+use crate::holdfast::{HoldfastSession, Routes};
+use crate::http::{Access, RequestError};
+use crate::keys::Key;
+use crate::library::{LibrarySession, Routers};
+use crate::workload::Consistency;
+use crate::{Error, Membership};
 
 /// Whom to load.
 #[derive(Clone, Debug)]

@@ -1,6 +1,8 @@
 //! What load to apply: the parameters of a run, and their bounds.
 
-use std::{fmt, str::FromStr, time::Duration};
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
 
 /// Most concurrent clients: each holds a connection and a file descriptor or two.
 const MAX_CLIENTS: usize = 10_000;

@@ -72,8 +72,10 @@ fn harmonic(n: u64) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use rand::SeedableRng;
+    use rand::rngs::SmallRng;
+
     use super::*;
-    use rand::{SeedableRng, rngs::SmallRng};
 
     const ITEMS: u64 = 1000;
 

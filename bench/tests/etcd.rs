@@ -1,15 +1,19 @@
 //! The client for etcd, against a server that answers as gRPC's do. (`compare` drives etcd itself.)
 
-use std::{convert::Infallible, net::SocketAddr, time::Duration};
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream;
-use holdfast_bench::{Target, Workload, etcd::Endpoint, run};
+use holdfast_bench::etcd::Endpoint;
+use holdfast_bench::{Target, Workload, run};
 use http_body_util::{BodyExt, StreamBody};
-use hyper::{
-    HeaderMap, Request, Response, body::Frame, body::Incoming, header::HeaderValue, server::conn::http2,
-    service::service_fn,
-};
+use hyper::body::{Frame, Incoming};
+use hyper::header::HeaderValue;
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper::{HeaderMap, Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpListener;
 

@@ -1,5 +1,5 @@
 //! The metrics of each role, from the tables of the crates that measure them, and the document that they make:
-//! `docs/metrics.md`, which a test holds to be the same.
+//! `docs/reference/metrics.md`, which a test holds to be the same.
 
 use std::fmt::Write as _;
 
@@ -113,7 +113,7 @@ mod tests {
 
     use super::*;
 
-    const COMMITTED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
+    const COMMITTED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/metrics.md");
 
     #[test]
     fn the_committed_document_is_the_present_one() {
@@ -123,7 +123,7 @@ mod tests {
         let committed = std::fs::read_to_string(COMMITTED).unwrap_or_default();
         assert!(
             committed == document(),
-            "docs/metrics.md is out of date: run `just openapi` and commit it"
+            "docs/reference/metrics.md is out of date: run `just openapi` and commit it"
         );
     }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use holdfast_common::clock;
+use holdfast_common::env::clock;
 use reqwest::Method;
 
 use crate::api::{Api, Login};

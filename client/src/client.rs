@@ -7,11 +7,11 @@ use reqwest::header::HeaderMap;
 use reqwest::redirect::Policy;
 use reqwest::{ClientBuilder, Method};
 
+use crate::encoding::{path_of, with};
 use crate::error::Error;
-use crate::names::Names;
+use crate::idempotency::Names;
 use crate::routers::Routers;
 use crate::security::{Tls, Token, secured};
-use crate::text::{path_of, with};
 
 /// How often a connection that requests share is asked whether it lives, and how long it may take to say so.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
@@ -198,7 +198,7 @@ mod tests {
 
     use super::*;
     use crate::Scan;
-    use crate::fake_router::{FakeRouter, reply};
+    use crate::mock_router::{FakeRouter, reply};
 
     /// What a client with these options says first, when it reads a key and when it watches.
     async fn first_words(options: Options, watches: bool) -> String {

@@ -72,7 +72,7 @@ impl Error {
 pub struct Problem {
     /// The HTTP status.
     pub status: u16,
-    /// What went wrong; a closed list (`docs/http-api.md`).
+    /// What went wrong; a closed list (`docs/guide/http-api.md`).
     pub code: String,
     /// What went wrong with this request, for people.
     pub detail: String,

@@ -7,12 +7,12 @@ use futures::stream::{self, Stream, TryStreamExt};
 use reqwest::Method;
 use serde_json::Value;
 
+use crate::body_stream::{Incoming, cut};
 use crate::client::Client;
+use crate::encoding;
 use crate::error::Error;
-use crate::incoming::{Incoming, cut};
 use crate::lines::LineBuffer;
 use crate::scan::Scan;
-use crate::text;
 
 /// A row of an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -89,8 +89,8 @@ fn row(line: &[u8]) -> Result<Exported, Error> {
     let line: Value = serde_json::from_slice(line).map_err(|error| Error::Nonsense(error.to_string()))?;
     let missing = |name: &str| Error::Nonsense(format!("a row without a {name}"));
     Ok(Exported {
-        key: text::take(&line, "key")?.ok_or_else(|| missing("key"))?,
-        value: text::take(&line, "value")?.ok_or_else(|| missing("value"))?,
+        key: encoding::take(&line, "key")?.ok_or_else(|| missing("key"))?,
+        value: encoding::take(&line, "value")?.ok_or_else(|| missing("value"))?,
         expires_ms: line["expires_ms"].as_u64(),
     })
 }
@@ -98,7 +98,7 @@ fn row(line: &[u8]) -> Result<Exported, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fake_router::{FakeRouter, cut, reply};
+    use crate::mock_router::{FakeRouter, cut, reply};
 
     const ROWS: &str =
         "{\"key\":\"a\",\"value\":\"1\",\"expires_ms\":1700}\n{\"key_base64\":\"/w==\",\"value\":\"\"}\n";

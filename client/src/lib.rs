@@ -100,23 +100,23 @@
 //! Redirections are not followed.
 #![forbid(unsafe_code)]
 
+mod body_stream;
 mod client;
+mod delete_range;
+mod encoding;
 mod error;
-mod events;
 mod export;
-#[cfg(test)]
-mod fake_router;
-mod incoming;
+mod idempotency;
 mod lines;
-mod names;
+#[cfg(test)]
+mod mock_router;
 mod operations;
-mod removal;
 mod retry;
 mod routers;
 mod scan;
 mod security;
 mod send;
-mod text;
+mod sse;
 mod transact;
 mod watch;
 mod write;

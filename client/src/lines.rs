@@ -6,9 +6,9 @@ use bytes::{Buf, BytesMut};
 use reqwest::Method;
 use serde_json::Value;
 
+use crate::body_stream::{Incoming, cut};
 use crate::client::Client;
 use crate::error::Error;
-use crate::incoming::{Incoming, cut};
 
 /// Bytes after which a line is given up. A value of 8 MiB takes 48 when each of its bytes is escaped.
 pub(crate) const MAX_LINE_BYTES: usize = 64 << 20;

@@ -5,8 +5,8 @@ use reqwest::Method;
 use serde_json::{Map, Value, json};
 
 use crate::client::{Client, Record};
+use crate::encoding;
 use crate::error::{Error, Problem};
-use crate::text;
 use crate::write::Name;
 
 /// What must hold of a record.
@@ -31,7 +31,7 @@ impl Condition {
             Self::Revision(revision) => {
                 json.insert("revision_equals".to_owned(), revision.to_string().into());
             }
-            Self::Value(value) => text::put(&mut json, "value_equals", value),
+            Self::Value(value) => encoding::put(&mut json, "value_equals", value),
         }
         json
     }
@@ -96,11 +96,11 @@ impl Operation {
     /// As the API reads it. What does not fit, as a time to live of a read, is for the router to refuse.
     fn json(&self) -> Value {
         let mut members = Map::new();
-        text::put(&mut members, "key", &self.key);
+        encoding::put(&mut members, "key", &self.key);
         let name = match &self.kind {
             Kind::Get => "get",
             Kind::Put(value) => {
-                text::put(&mut members, "value", value);
+                encoding::put(&mut members, "value", value);
                 "put"
             }
             Kind::Delete => "delete",
@@ -134,18 +134,18 @@ impl Outcome {
         let status = result["status"].as_u64().unwrap_or_default();
         match (&operation.kind, status) {
             (Kind::Get, 200) => Ok(Self::Read(Some(Record {
-                value: text::take(result, "value")?
+                value: encoding::take(result, "value")?
                     .ok_or_else(|| Error::Nonsense("a value is missing".to_owned()))?,
-                revision: text::revision(result)?,
+                revision: encoding::revision(result)?,
                 expires_ms: None,
             }))),
             (Kind::Get, 404) => Ok(Self::Read(None)),
-            (Kind::Put(_), 200..=299) => Ok(Self::Written(text::revision_if_any(result)?)),
+            (Kind::Put(_), 200..=299) => Ok(Self::Written(encoding::revision_if_any(result)?)),
             (Kind::Delete, 200..=299) => Ok(Self::Deleted),
             (kind, _) => {
                 let problem = serde_json::from_value::<Problem>(result["error"].clone());
                 let problem = Problem {
-                    present_revision: text::revision(result).ok(),
+                    present_revision: encoding::revision(result).ok(),
                     ..problem.map_err(|error| Error::Nonsense(error.to_string()))?
                 };
                 // That a condition does not hold is said by the range, which remembers the first attempt.
@@ -225,7 +225,7 @@ impl Txn {
     fn json(&self) -> Value {
         let conditions = self.conditions.iter().map(|(key, condition)| {
             let mut json = condition.json();
-            text::put(&mut json, "key", key);
+            encoding::put(&mut json, "key", key);
             Value::Object(json)
         });
         let branch = |operations: &[Operation]| operations.iter().map(Operation::json).collect::<Vec<_>>();
@@ -259,7 +259,7 @@ impl Transacted {
         let branch = if succeeded { &txn.then } else { &txn.otherwise };
         Ok(Self {
             succeeded,
-            revision: text::revision_if_any(answer)?,
+            revision: encoding::revision_if_any(answer)?,
             outcomes: outcomes(branch, answer, unsure)?,
         })
     }

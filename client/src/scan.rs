@@ -1,16 +1,16 @@
 //! Scans, as streams: items as the router sends them, going on behind the last one when a connection breaks.
 
 use bytes::Bytes;
-use futures::Stream;
-use futures::stream;
+use futures::{Stream, stream};
 use reqwest::Method;
 use serde_json::Value;
 
 use crate::client::Client;
+use crate::encoding;
+use crate::encoding::escaped;
 use crate::error::Error;
 use crate::lines::Lines;
 use crate::retry::Patience;
-use crate::text::{self, escaped};
 
 /// Rows asked for at a time; they come as a stream.
 const MAX_ROWS: u64 = 1_000_000;
@@ -251,9 +251,9 @@ impl Reading {
 
 fn item(line: &Value) -> Result<Item, Error> {
     Ok(Item {
-        key: text::take(line, "key")?.ok_or_else(|| Error::Nonsense("a row without a key".to_owned()))?,
-        value: text::take(line, "value")?.unwrap_or_default(),
-        revision: text::revision(line)?,
+        key: encoding::take(line, "key")?.ok_or_else(|| Error::Nonsense("a row without a key".to_owned()))?,
+        value: encoding::take(line, "value")?.unwrap_or_default(),
+        revision: encoding::revision(line)?,
         expires_ms: line["expires_ms"].as_u64(),
     })
 }
@@ -263,7 +263,7 @@ mod tests {
     use futures::TryStreamExt;
 
     use super::*;
-    use crate::fake_router::{FakeRouter, cut, reply};
+    use crate::mock_router::{FakeRouter, cut, reply};
 
     #[tokio::test]
     async fn a_scan_survives_more_breaks_than_a_few() {

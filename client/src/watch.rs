@@ -1,4 +1,4 @@
-//! Watching keys: changes as they happen, going on from the last token when a connection breaks. `docs/watching.md` says what a watcher
+//! Watching keys: changes as they happen, going on from the last token when a connection breaks. `docs/internals/watches.md` says what a watcher
 //! may rely on.
 
 use std::fmt;
@@ -14,13 +14,14 @@ use reqwest::Method;
 use serde_json::Value;
 use tokio::time::Instant;
 
+use crate::body_stream::Incoming;
 use crate::client::Client;
+use crate::encoding;
+use crate::encoding::escaped;
 use crate::error::{Error, Problem};
-use crate::events::{Event, Events};
-use crate::incoming::Incoming;
 use crate::retry::{self, Patience};
 use crate::scan::Scan;
-use crate::text::{self, escaped};
+use crate::sse::{Event, Events};
 
 /// Silence after which a connection counts as broken. Routers give a sign of life every five seconds.
 const SILENCE: Duration = Duration::from_secs(15);
@@ -140,7 +141,7 @@ impl Client {
 
 impl Changes {
     /// From where [`Client::watch_after`] goes on, so that nothing is missed after what was told here; none until a router has said it, which
-    /// it does not for keys that lie in too many ranges (`docs/watching.md`). It moves while the stream is polled, also when nothing changes:
+    /// it does not for keys that lie in too many ranges (`docs/internals/watches.md`). It moves while the stream is polled, also when nothing changes:
     /// an old one is forgotten sooner than a new one.
     pub fn token(&self) -> Option<&str> {
         self.token.as_deref()
@@ -282,7 +283,7 @@ fn change(name: &str, data: &[u8]) -> Result<Change, Error> {
     let data: Value = serde_json::from_slice(data).map_err(nonsense)?;
     let news = match name {
         "put" => News::Put {
-            value: text::take(&data, "value")?.unwrap_or_default(),
+            value: encoding::take(&data, "value")?.unwrap_or_default(),
             expires_ms: data["expires_ms"].as_u64(),
         },
         "delete" => News::Deleted,
@@ -290,8 +291,9 @@ fn change(name: &str, data: &[u8]) -> Result<Change, Error> {
         _ => return Err(Error::Nonsense(format!("an event called {name:?}"))),
     };
     Ok(Change {
-        key: text::take(&data, "key")?.ok_or_else(|| Error::Nonsense("a change without a key".to_owned()))?,
-        revision: text::revision(&data)?,
+        key: encoding::take(&data, "key")?
+            .ok_or_else(|| Error::Nonsense("a change without a key".to_owned()))?,
+        revision: encoding::revision(&data)?,
         news,
     })
 }
@@ -308,5 +310,118 @@ fn gap(why: &str) -> Error {
 }
 
 #[cfg(test)]
-#[path = "watch_test.rs"]
-mod tests;
+mod tests {
+    use futures::TryStreamExt;
+
+    use super::*;
+    use crate::Options;
+    use crate::mock_router::{FakeRouter, cut, reply};
+
+    /// What a router refuses with this status for, as an answer or an event has it.
+    fn problem(status: u16) -> String {
+        format!(r#"{{"status":{status},"code":"c","detail":"d","request_id":"r"}}"#)
+    }
+
+    /// The next change, with the token that is there after it.
+    async fn next(changes: &mut Changes) -> Result<(Change, Option<String>), Error> {
+        let change = changes.try_next().await?.expect("an error is the end");
+        Ok((change, changes.token().map(str::to_owned)))
+    }
+
+    #[tokio::test]
+    async fn a_watch_goes_on_from_its_last_token_until_that_is_forgotten() {
+        let put = "event: put\ndata: {\"key\":\"a\",\"value\":\"1\",\"revision\":\"7\",\"expires_ms\":1700}\n\
+               id: t 1\n\n";
+        let gone = "id: t2\n\nevent: delete\ndata: {\"key_base64\":\"/w==\",\"revision\":\"8\"}\n\n\
+                event: expire\ndata: {\"key\":\"a\",\"revision\":\"9\"}\nid: t3\n\n: \nevent: put\ndata: {";
+        let ended = format!("id: t4\n\nevent: end\ndata: {}\n\n", problem(503));
+        let replies = vec![
+            cut(200, "", put),
+            reply(503, "", ""),
+            cut(200, "", gone),
+            reply(200, "", &ended),
+            reply(410, "", &problem(410)),
+        ];
+        let router = FakeRouter::start(replies).await;
+        let client = Client::new(&router.address).expect("an address");
+        let mut changes = client.watch(Scan::prefix("a/")).await.expect("a watch");
+        let written = News::Put {
+            value: "1".into(),
+            expires_ms: Some(1_700),
+        };
+        for (key, revision, news, token) in [
+            (&b"a"[..], 7, written, "t 1"),
+            (&b"\xff"[..], 8, News::Deleted, "t2"),
+            (&b"a"[..], 9, News::Expired, "t3"),
+        ] {
+            let change = Change {
+                key: key.into(),
+                revision,
+                news,
+            };
+            let told = next(&mut changes).await.expect("a change");
+            assert_eq!(told, (change, Some(token.to_owned())));
+        }
+        let end = next(&mut changes).await;
+        assert!(end.as_ref().is_err_and(Error::is_compacted), "{end:?}");
+        assert_eq!(changes.token(), Some("t4"));
+        assert!(matches!(changes.try_next().await, Ok(None)));
+
+        let requests = router.asked();
+        let paths = requests.iter().filter_map(|request| request.split(' ').nth(1));
+        let expected = ["", "&after=t%201", "&after=t%201", "&after=t3", "&after=t4"]
+            .map(|after| format!("/v1/watch?keys_only=false&prefix=a%2F{after}"));
+        assert_eq!(paths.collect::<Vec<_>>(), expected);
+    }
+
+    #[tokio::test]
+    async fn a_watch_that_breaks_before_it_has_a_token_has_a_gap() {
+        let router = FakeRouter::start(vec![cut(200, "", ": \n")]).await;
+        let client = Client::new(&router.address).expect("an address");
+        let everything = Scan::everything().keys_only();
+        let mut changes = client.watch(everything).await.expect("a watch");
+        let end = next(&mut changes).await;
+        assert!(end.as_ref().is_err_and(Error::is_compacted), "{end:?}");
+        let asked = router.asked();
+        let once = "GET /v1/watch?keys_only=true&prefix= ";
+        assert!(asked.len() == 1 && asked[0].starts_with(once), "{asked:?}");
+    }
+
+    #[tokio::test]
+    async fn a_watch_that_gets_no_further_ends() {
+        let router = FakeRouter::start(vec![reply(200, "", "id: t1\n\n")]).await;
+        let options = Options {
+            timeout: Duration::from_millis(400),
+            ..Options::default()
+        };
+        let client = Client::with(&router.address, options).expect("an address");
+        let watching = async {
+            let mut changes = client.watch_after(Scan::everything(), "t0").await?;
+            next(&mut changes).await
+        };
+        let ended = tokio::time::timeout(Duration::from_secs(60), watching).await;
+        let ended = ended.expect("an end");
+        assert!(matches!(ended, Err(Error::Unavailable(_))), "{ended:?}");
+    }
+
+    #[tokio::test]
+    async fn a_router_that_has_no_place_for_a_watch_is_left() {
+        let full = FakeRouter::start(vec![reply(429, "", &problem(429))]).await;
+        let other = FakeRouter::start(vec![reply(200, "", "id: t1\n\n")]).await;
+        let routers = [&full.address, &other.address];
+        let client = Client::with_routers(routers, Options::default()).expect("addresses");
+        // Which is asked first is left to chance.
+        client.routers.leave(1);
+        client.watch(Scan::everything()).await.expect("a watch");
+        assert_eq!((full.asked().len(), other.asked().len()), (1, 1));
+    }
+
+    #[test]
+    fn what_ends_a_watch_says_whether_to_come_back() {
+        let end = |status: u16| change("end", problem(status).as_bytes());
+        assert!(matches!(end(503), Err(Error::Unavailable(_))));
+        assert!(matches!(end(403), Err(Error::Refused(_))));
+        assert!(end(410).is_err_and(|error| error.is_compacted()));
+        assert!(matches!(change("renamed", b"{}"), Err(Error::Nonsense(_))));
+    }
+}

@@ -5,10 +5,10 @@ use reqwest::header::{HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATC
 use reqwest::{Method, StatusCode};
 
 use crate::client::Client;
+use crate::encoding::{path_of, with};
 use crate::error::Error;
-use crate::names::Named;
+use crate::idempotency::Named;
 use crate::operations::{Condition, Operation, Txn};
-use crate::text::{path_of, with};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const IDEMPOTENCY_DONE: HeaderName = HeaderName::from_static("idempotency-done");
@@ -199,7 +199,7 @@ fn insert(headers: &mut HeaderMap, name: HeaderName, value: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fake_router::{FakeRouter, reply};
+    use crate::mock_router::{FakeRouter, reply};
 
     #[tokio::test]
     async fn a_condition_on_a_value_is_a_transaction() {

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use divan::counter::ItemsCount;
 use divan::{Bencher, black_box};
-use holdfast_common::ids::{RangeId, ReplicaId, SessionId};
-use holdfast_common::key::Key;
 use holdfast_common::proto::kv::{Condition, GetAnswer, Mutation, Record, Target, WriteRequest};
 use holdfast_common::proto::raft::{Append, Entry, LogId, Payload, Route};
 use holdfast_common::proto::{self, DecodeError};
-use holdfast_common::revision::Revision;
+use holdfast_common::types::ids::{RangeId, ReplicaId, SessionId};
+use holdfast_common::types::key::Key;
+use holdfast_common::types::revision::Revision;
 
 /// Bytes of a value, and of an entry's command.
 const VALUE: &[u8] = &[b'v'; 128];

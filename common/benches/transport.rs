@@ -9,11 +9,11 @@ use bytes::Bytes;
 use divan::Bencher;
 use divan::counter::ItemsCount;
 use futures::future::try_join_all;
-use holdfast_common::clock;
-use holdfast_common::ids::ClusterId;
-use holdfast_common::net::{
+use holdfast_common::env::clock;
+use holdfast_common::rpc::{
     Client, ClientConfig, ClusterIdCell, Lane, PeerInfo, Reply, Request, Role, Server, ServerConfig, Service,
 };
+use holdfast_common::types::ids::ClusterId;
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
 

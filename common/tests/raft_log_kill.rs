@@ -9,9 +9,9 @@ use std::path::Path;
 use std::process::{Command as Process, Stdio};
 
 use bytes::Bytes;
-use holdfast_common::ids::{RangeId, ReplicaId};
 use holdfast_common::raft::log::{GroupLog, LogEngine, Options};
 use holdfast_common::raft::types::{Command, CommittedLeaderId, Entry, LogId, Payload, TypeConfig};
+use holdfast_common::types::ids::{RangeId, ReplicaId};
 use openraft::RaftLogReader;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;

@@ -1,10 +1,10 @@
 //! What comes over a connection before it is a message: frames, hellos, errors.
 
 use bytes::{Bytes, BytesMut};
-use holdfast_common::ids::ClusterId;
-use holdfast_common::net::frame::{Decoder, Frame, FrameKind, HEADER_LEN};
-use holdfast_common::net::{ErrorCode, MAX_BODY_BYTES, PeerInfo};
-use holdfast_common::tls::identity;
+use holdfast_common::rpc::frame::{Decoder, Frame, FrameKind, HEADER_LEN};
+use holdfast_common::rpc::{ErrorCode, MAX_BODY_BYTES, PeerInfo};
+use holdfast_common::security::tls::identity;
+use holdfast_common::types::ids::ClusterId;
 
 use crate::input::Input;
 

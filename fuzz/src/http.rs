@@ -1,11 +1,13 @@
 //! What clients send over HTTP, to routers ([`target`]) and to the admin API ([`administration`]).
 
 use bytes::Bytes;
-use holdfast_common::access::Table;
-use holdfast_common::limits::{MAX_BATCH_OPS, MAX_KEY_BYTES, MAX_TOKEN_BYTES, MAX_TXN_BYTES, MAX_TXN_ITEMS};
 use holdfast_common::proto::access::Rules;
-use holdfast_placement::admin::decoding as admin;
-use holdfast_router::decoding as router;
+use holdfast_common::security::acl::Table;
+use holdfast_common::types::limits::{
+    MAX_BATCH_OPS, MAX_KEY_BYTES, MAX_TOKEN_BYTES, MAX_TXN_BYTES, MAX_TXN_ITEMS,
+};
+use holdfast_placement::api::fuzzing as admin;
+use holdfast_router::fuzzing as router;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::input::Input;

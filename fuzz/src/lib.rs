@@ -10,17 +10,17 @@
 //! `corpus/` holds real values as real processes encode them ([`seeds`]) and whatever was ever found to do harm.
 #![forbid(unsafe_code)]
 
-mod driver;
 mod frames;
 mod http;
 mod input;
-mod journal;
 mod log;
 mod messages;
+mod placement;
 mod range;
 pub mod seeds;
 mod snapshots;
 mod store;
+mod wal;
 
 use peak_alloc::PeakAlloc;
 
@@ -75,7 +75,7 @@ pub const TARGETS: [Target; 10] = [
     },
     Target {
         name: "journal",
-        run: journal::target,
+        run: wal::target,
         free_bytes: 512 << 10,
         bytes_per_byte: 64,
     },
@@ -99,7 +99,7 @@ pub const TARGETS: [Target; 10] = [
     },
     Target {
         name: "driver",
-        run: driver::target,
+        run: placement::target,
         free_bytes: 256 << 10,
         bytes_per_byte: 2048,
     },

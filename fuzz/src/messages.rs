@@ -5,7 +5,7 @@ use holdfast_common::proto::kv::{self, WriteOutcome};
 use holdfast_common::proto::placement::{self, StepError};
 use holdfast_common::proto::raft::{self, Append, Refusal};
 use holdfast_common::proto::{self, access, feed, hibernation, merge, recovery};
-use holdfast_common::raft::network::decoding;
+use holdfast_common::raft::network::fuzzing;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -93,7 +93,7 @@ fn append(body: &[u8]) {
         return;
     };
     assert_eq!(Append::decode(message.encode()), Ok(message.clone()));
-    let Ok(Some(request)) = decoding::append(body) else {
+    let Ok(Some(request)) = fuzzing::append(body) else {
         return;
     };
     assert_eq!(request.entries.len(), message.entries.len());
@@ -107,6 +107,6 @@ fn append(body: &[u8]) {
 fn snapshot(body: &[u8]) {
     of::<raft::SnapshotMessage>(body);
     if let Ok(raft::SnapshotMessage::Offer(header)) = proto::decode(body) {
-        drop(decoding::snapshot(header));
+        drop(fuzzing::snapshot(header));
     }
 }

@@ -5,20 +5,20 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use holdfast_common::ids::{RangeId, StoreId};
 use holdfast_common::proto::txn::TxnId;
 use holdfast_common::raft::types::{LogId, StoredMembership};
-use holdfast_common::revision::Revision;
-use holdfast_store::apply::{self, Applied, Effect, Reads};
-use holdfast_store::command::Command;
-use holdfast_store::damage::Damage;
-use holdfast_store::engine;
-use holdfast_store::keys;
-use holdfast_store::row::{self, RangeRow};
-use holdfast_store::sessions::Sessions;
-use holdfast_store::state::RangeState;
-use holdfast_store::tokens::Tokens;
-use holdfast_store::transactions::Transactions;
+use holdfast_common::types::ids::{RangeId, StoreId};
+use holdfast_common::types::revision::Revision;
+use holdfast_store::fsm::apply::{Applied, Effect, Reads};
+use holdfast_store::fsm::command::Command;
+use holdfast_store::fsm::idempotency::Tokens;
+use holdfast_store::fsm::range_row::RangeRow;
+use holdfast_store::fsm::sessions::Sessions;
+use holdfast_store::fsm::state::RangeState;
+use holdfast_store::fsm::transactions::Transactions;
+use holdfast_store::fsm::{apply, range_row};
+use holdfast_store::storage::corruption::Damage;
+use holdfast_store::storage::{engine, keys};
 
 use crate::input::Input;
 
@@ -154,7 +154,7 @@ impl Range {
             }
         }
         let position = Some(LogId::new_term_index(1, index));
-        let written = row::encode(&self.state, position, &self.membership);
+        let written = range_row::encode(&self.state, position, &self.membership);
         let row = RangeRow::decode(written).expect("what was written is read");
         let again = self.rows.state(row).expect("what was written is read");
         assert_eq!(again, self.state, "a restart remembers the same");

@@ -6,7 +6,8 @@
 use std::fs;
 use std::path::Path;
 
-use holdfast_store::snapshot::{self, Reader, Writer};
+use holdfast_store::fsm::snapshot;
+use holdfast_store::fsm::snapshot::{Reader, Writer};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::input::{Input, in_a_directory};

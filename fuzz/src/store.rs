@@ -1,15 +1,15 @@
 //! What a store has on disk: commands, rows, keys, its own small records.
 
 use bytes::Bytes;
-use holdfast_store::command::Command;
-use holdfast_store::damage::Damage;
-use holdfast_store::row::RangeRow;
-use holdfast_store::sessions::{Floor, Sessions};
-use holdfast_store::tokens::Tokens;
-use holdfast_store::transactions::{Mark, Transactions};
-use holdfast_store::{decoding, keys, record};
-
-use holdfast_common::ids::SessionId;
+use holdfast_common::types::ids::SessionId;
+use holdfast_store::fsm::command::Command;
+use holdfast_store::fsm::idempotency::Tokens;
+use holdfast_store::fsm::range_row::RangeRow;
+use holdfast_store::fsm::sessions::{Floor, Sessions};
+use holdfast_store::fsm::transactions::{Mark, Transactions};
+use holdfast_store::server::fuzzing;
+use holdfast_store::storage::corruption::Damage;
+use holdfast_store::storage::{keys, record};
 
 use crate::input::Input;
 
@@ -42,9 +42,9 @@ pub(crate) fn target(data: &[u8]) {
             }
         }
         KEY => key(&Bytes::copy_from_slice(input.rest())),
-        TO_DESTROY => drop(decoding::intent_to_destroy(Bytes::copy_from_slice(input.rest()))),
-        TO_RECOVER => drop(decoding::intent_to_recover(Bytes::copy_from_slice(input.rest()))),
-        IDENTITY => drop(decoding::is_identity(input.rest())),
+        TO_DESTROY => drop(fuzzing::intent_to_destroy(Bytes::copy_from_slice(input.rest()))),
+        TO_RECOVER => drop(fuzzing::intent_to_recover(Bytes::copy_from_slice(input.rest()))),
+        IDENTITY => drop(fuzzing::is_identity(input.rest())),
         LOCK => transactions(Some((input.section(), input.section())), None),
         _ => transactions(None, Some((input.section(), input.section()))),
     }

@@ -4,11 +4,11 @@ use std::hint::black_box;
 
 use bytes::Bytes;
 use divan::Bencher;
-use holdfast_common::ids::{RangeId, ReplicaId, StoreId};
-use holdfast_common::key::Span;
 use holdfast_common::proto::placement::RangeRoute;
-use holdfast_common::range::{Descriptor, Epoch, Replica, Role};
-use holdfast_router::range_cache::RangeCache;
+use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
+use holdfast_common::types::key::Span;
+use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
+use holdfast_router::routing::range_cache::RangeCache;
 
 const RANGES: [u64; 3] = [8, 1_000, 100_000];
 

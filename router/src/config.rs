@@ -4,8 +4,8 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use holdfast_common::limits::{MAX_DEADLINE, MAX_VALUE_BYTES};
-use holdfast_common::tls::Files;
+use holdfast_common::security::tls::Files;
+use holdfast_common::types::limits::{MAX_DEADLINE, MAX_VALUE_BYTES};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 

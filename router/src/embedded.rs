@@ -25,27 +25,26 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::Stream;
 use futures::stream::{self, BoxStream};
-use holdfast_common::clock;
-use holdfast_common::limits::{MAX_SCAN_PAGE_BYTES, MAX_VALUE_BYTES};
-use holdfast_common::net::Client;
+use holdfast_common::env::clock;
 use holdfast_common::proto::kv::Mutation;
+pub use holdfast_common::proto::kv::{Condition, Consistency, Record, Row, WriteOutcome};
 use holdfast_common::proto::placement::MapEvent;
-use holdfast_common::tls;
+use holdfast_common::rpc::Client;
+use holdfast_common::security::tls;
+pub use holdfast_common::security::tls::Files;
+pub use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::limits::{MAX_SCAN_PAGE_BYTES, MAX_VALUE_BYTES};
 use tokio_util::task::AbortOnDropHandle;
 
-pub use holdfast_common::key::{Key, Span};
-pub use holdfast_common::proto::kv::{Condition, Consistency, Record, Row, WriteOutcome};
-pub use holdfast_common::tls::Files;
-
 use crate::config::WAVE_WAIT_MS;
-use crate::directory::Directory;
-use crate::map_feed;
+use crate::dispatch::retry::Code;
+use crate::dispatch::sender::{Failed, Sender};
+use crate::kv::point::{Freshness, Get, Write};
+use crate::kv::scan::{Plan, Walk};
 use crate::metrics::Metrics;
-use crate::point::{Freshness, Get, Write};
-use crate::retry::Code;
-use crate::scan::{Plan, Walk};
-use crate::sender::{Failed, Sender};
-use crate::uplink::Uplink;
+use crate::routing::cluster_client::Uplink;
+use crate::routing::directory::Directory;
+use crate::routing::map_feed;
 
 /// Which cluster a program belongs to, and how long it waits.
 #[derive(Clone, Debug)]

@@ -26,32 +26,20 @@
 //! With the placement driver away everything goes on: routes are cached, and stores tell better ones.
 #![forbid(unsafe_code)]
 
+mod auth;
 mod config;
-mod cursor;
-mod cut;
-mod directory;
+mod dispatch;
 pub mod embedded;
-mod explain;
-mod gate;
+mod export_snapshot;
 mod http;
-mod map_feed;
+mod kv;
 pub mod metrics;
-mod places;
-mod point;
-mod quota;
-pub mod range_cache;
-mod retry;
-mod scan;
-mod sender;
+pub mod routing;
 mod server;
-mod sessions;
 #[cfg(test)]
 mod tests;
 mod txn;
-mod uplink;
 mod watch;
-mod waves;
-mod workers;
 
 use std::sync::Arc;
 
@@ -60,7 +48,7 @@ use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 pub use self::config::{Config, Limits};
-pub use self::http::decoding;
+pub use self::http::fuzzing;
 pub use self::server::{Error, Router};
 
 /// Renders every metric of the process in Prometheus' text format.

@@ -9,19 +9,20 @@ use divan::Bencher;
 use divan::counter::ItemsCount;
 use futures::future::BoxFuture;
 use futures::stream;
-use holdfast_common::ids::{RangeId, ReplicaId, SessionId, StoreId};
-use holdfast_common::key::{Key, Span};
 use holdfast_common::proto::kv::{Condition, Mutation};
 use holdfast_common::raft::types::{self, Entry, LogId, Payload, StoredMembership};
-use holdfast_common::range::{Descriptor, Epoch, Replica, Role};
-use holdfast_common::revision::Revision;
-use holdfast_store::apply::{BIRTH_INDEX, ChildSeed};
-use holdfast_store::command::{Absorb, Write, encode_writes};
-use holdfast_store::engine::{Batch, Engine, Options};
-use holdfast_store::keys::{self, RecordKey};
-use holdfast_store::machine::{RangeHost, RangeMachine, birth_log_id};
-use holdfast_store::row;
-use holdfast_store::state::{Identity, RangeState};
+use holdfast_common::types::ids::{RangeId, ReplicaId, SessionId, StoreId};
+use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
+use holdfast_common::types::revision::Revision;
+use holdfast_store::fsm::apply::{BIRTH_INDEX, ChildSeed};
+use holdfast_store::fsm::command::{Absorb, Write, encode_writes};
+use holdfast_store::fsm::range_row;
+use holdfast_store::fsm::state::{Identity, RangeState};
+use holdfast_store::fsm::state_machine::{RangeHost, RangeMachine, birth_log_id};
+use holdfast_store::storage::engine::{Batch, Engine, Options};
+use holdfast_store::storage::keys;
+use holdfast_store::storage::keys::RecordKey;
 use openraft::storage::RaftStateMachine;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -128,7 +129,7 @@ fn give_birth(engine: &Engine, identity: Identity) {
         store: identity.store,
         role: Role::Voter,
     }];
-    let membership = StoredMembership::new(Some(birth_log_id()), row::membership_of(&replicas));
+    let membership = StoredMembership::new(Some(birth_log_id()), range_row::membership_of(&replicas));
     let descriptor = Descriptor {
         id: identity.range,
         span: Span::everything(),
@@ -141,7 +142,7 @@ fn give_birth(engine: &Engine, identity: Identity) {
     let state = RangeState::empty(descriptor, identity.replica, identity.store);
     let mut batch = Batch::with_capacity(1);
     let key = Bytes::copy_from_slice(&keys::range_row(identity.range));
-    batch.put(key, row::encode(&state, Some(birth_log_id()), &membership));
+    batch.put(key, range_row::encode(&state, Some(birth_log_id()), &membership));
     engine.write(batch);
 }
 

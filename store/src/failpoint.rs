@@ -1,8 +1,8 @@
 //! What tests have go wrong in a store, by name: see [`failpoint`]. Builds without the feature `failpoints` have none of it.
 
 use bytes::Bytes;
-use holdfast_common::failpoint;
-use holdfast_common::net::Reply;
+use holdfast_common::rpc::Reply;
+use holdfast_common::testing::failpoint;
 
 /// Answers a client; at `answer-lost` the network loses it.
 pub(crate) fn answer(reply: Reply, body: Bytes) {

@@ -2,105 +2,58 @@
 //!
 //! Three layers, each in the words of the one below:
 //!
-//! - **state**: what a committed entry does, as a pure function ([`apply`], [`sessions`], [`tokens`], [`transactions`]), what lies on disk
-//!   ([`keys`], [`row`], [`record`], [`snapshot`]), the database under it ([`engine`]), and the shell that openraft drives
-//!   ([`machine`]);
+//! - **state**: what a committed entry does, as a pure function ([`fsm::apply`], [`fsm::sessions`], [`fsm::idempotency`], [`fsm::transactions`]), what lies on disk
+//!   ([`storage::keys`], [`fsm::range_row`], [`storage::record`], [`fsm::snapshot`]), the database under it ([`storage::engine`]), and the shell that openraft drives
+//!   ([`fsm::state_machine`]);
 //! - **replicas**: one for each range here ([`replica`]), with its way of writes and reads around the Raft group, what it
 //!   remembers for those who watch ([`feed`]), and the host that starts and ends them;
 //! - **process**: configuration, identity, RPC and HTTP, the link to the placement driver, and the order in which all that
 //!   starts and stops ([`run`]).
 //!
-//! `docs/life-of-a-write.md` follows a write, and a read, through all of it.
+//! `docs/internals/write-path.md` follows a write, and a read, through all of it.
 #![forbid(unsafe_code)]
 
-mod addresses;
-pub mod apply;
-mod check;
-mod chores;
-#[cfg(test)]
-mod cluster_test;
-mod codec;
-pub mod command;
-mod complaints;
-pub mod config;
-mod cut;
-pub mod damage;
-pub mod decoding;
-pub mod destroy;
-mod disk;
-pub mod engine;
-mod expiry;
+mod admin;
 mod failpoint;
-mod farewell;
 mod feed;
-mod flow;
-mod heartbeat;
+pub mod fsm;
+mod health;
 mod hibernate;
 mod host;
-mod http;
-pub mod identity;
-pub mod keys;
-#[cfg(test)]
-mod killed_test;
-pub mod ledger;
-mod link;
-mod load;
-pub mod machine;
-mod memory;
+pub mod lifecycle;
 pub mod metrics;
-pub mod middle;
-#[cfg(test)]
-mod mutants_test;
-pub mod quarantine;
-mod ranges;
-mod read;
-mod rebuild;
-mod reclaim;
-pub mod record;
-pub mod recovery;
+mod placement;
 mod replica;
-pub mod row;
+pub mod server;
+pub mod storage;
 #[cfg(test)]
-mod run_test;
-mod service;
-pub mod sessions;
-pub mod shared;
-mod shortage;
-mod site;
-mod slow_disk;
-pub mod snapshot;
-pub mod startup;
-pub mod state;
-mod steps;
-mod store;
-mod takeover;
-pub mod tokens;
-pub mod transactions;
-pub mod verify;
+mod tests;
+mod worker;
 
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use holdfast_common::net::{Client, ClientConfig, ClusterIdCell, PeerInfo, Role};
 use holdfast_common::placement_client::{self, PlacementClient};
-use holdfast_common::tls::{self, Tls};
+use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo, Role};
+use holdfast_common::security::tls;
+use holdfast_common::security::tls::Tls;
 use tokio_util::sync::CancellationToken;
 
-pub use self::config::Config;
-pub use self::http::Render;
-use self::http::Window;
-use self::identity::DataDir;
-use self::store::Store;
+pub use self::server::config::Config;
+pub use self::server::http::Render;
+use self::server::http::Window;
+use self::server::identity::DataDir;
+use self::server::node::Store;
 
 /// Why a store ended, other than by having been told to.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// Its configuration is wrong.
     #[error("configuration: {0}")]
-    Config(#[from] config::Invalid),
+    Config(#[from] server::config::Invalid),
     /// Its directory is not its own.
     #[error(transparent)]
-    Identity(#[from] identity::Error),
+    Identity(#[from] server::identity::Error),
     /// HTTP can't be served.
     #[error("http = {address:?}: {error}")]
     Http {
@@ -114,7 +67,7 @@ pub enum Error {
     Refused(placement_client::Error),
     /// It does not start.
     #[error(transparent)]
-    Start(#[from] store::Error),
+    Start(#[from] server::node::Error),
     /// Its certificate.
     #[error(transparent)]
     Tls(#[from] tls::Error),
@@ -158,16 +111,16 @@ pub fn run(
 
 async fn serve(config: Config, render: Render, shutdown: CancellationToken) -> Result<(), Error> {
     config.validate()?;
-    memory::choose_pages(config.total_memory());
+    server::memory::choose_pages(config.total_memory());
     metrics::init();
     let tls = Tls::of_process(config.tls_files()?, Role::Store, Some(&config.name))?;
-    let Some(mut dir) = rebuild::claim(&config, tls.as_ref(), &shutdown).await? else {
+    let Some(mut dir) = server::rebuild::claim(&config, tls.as_ref(), &shutdown).await? else {
         return Ok(());
     };
     let ended = CancellationToken::new();
     let _end_http = ended.clone().drop_guard();
     let window = Window::new(render, shutdown.clone());
-    let served = http::serve(&config, tls.clone(), window.clone(), ended.clone()).await;
+    let served = server::http::serve(&config, tls.clone(), window.clone(), ended.clone()).await;
     served.map_err(|error| Error::Http {
         address: config.http.clone(),
         error,
@@ -184,13 +137,13 @@ async fn serve(config: Config, render: Render, shutdown: CancellationToken) -> R
     let placement = PlacementClient::new(config.placement.clone(), client.clone());
     let is_new = dir.known().is_none();
     if is_new {
-        let introduction = link::introduction(&config, &dir);
-        let registering = link::register(&placement, &introduction);
+        let introduction = placement::client::introduction(&config, &dir);
+        let registering = placement::client::register(&placement, &introduction);
         let Some(registered) = shutdown.run_until_cancelled(registering).await else {
             return Ok(());
         };
         let (cluster, store) = registered.map_err(Error::Refused)?;
-        holdfast_common::failpoint::reached(holdfast_common::failpoint::Step::StoreNamed);
+        holdfast_common::testing::failpoint::reached(holdfast_common::testing::failpoint::Step::StoreNamed);
         dir.registered(cluster, store)?;
     }
     let Some((cluster_id, store_id)) = dir.known() else {
@@ -206,16 +159,16 @@ async fn serve(config: Config, render: Render, shutdown: CancellationToken) -> R
         Ok(store) => store,
         Err(error) => return Err(not_started(&dir, &placement, error).await),
     };
-    if let Err(error) = quarantine::dispel_doubt(dir.path()) {
+    if let Err(error) = server::quarantine::dispel_doubt(dir.path()) {
         tracing::warn!(%error, "everything will be read again at the next start");
     }
     window.open(store.host.clone());
     tracing::info!(rpc = %store.rpc, http = config.http, "the store runs");
-    let introduction = link::introduction(&config, &dir);
+    let introduction = placement::client::introduction(&config, &dir);
     let after = Duration::from_millis(config.split_alone_after_ms);
     let ended = tokio::select! {
         reason = store.failed() => return Err(failed(&dir, &store, reason)),
-        ended = link::keep(&store, placement, (introduction, is_new), after, shutdown) => ended,
+        ended = placement::client::keep(&store, placement, (introduction, is_new), after, shutdown) => ended,
     };
     store.stop().await;
     client.close();
@@ -224,7 +177,7 @@ async fn serve(config: Config, render: Render, shutdown: CancellationToken) -> R
 
 /// A start that met damage marks the directory, and the placement driver hears of it. Where the cause is not known, the next start has
 /// to look at everything.
-async fn not_started(dir: &DataDir, placement: &PlacementClient, error: store::Error) -> Error {
+async fn not_started(dir: &DataDir, placement: &PlacementClient, error: server::node::Error) -> Error {
     let Some(found) = error.damage() else {
         if error.is_doubtful()
             && let Err(error) = dir.doubt(&error.to_string())
@@ -235,7 +188,7 @@ async fn not_started(dir: &DataDir, placement: &PlacementClient, error: store::E
     };
     let reason = found.reason.clone();
     match dir.quarantine(found) {
-        Ok(mark) => rebuild::part(placement, &mark).await,
+        Ok(mark) => server::rebuild::part(placement, &mark).await,
         Err(error) => tracing::error!(%error, "the directory could not be marked as damaged"),
     }
     Error::Damaged(reason)

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use holdfast_common::failpoint::Step;
-use holdfast_common::simulation::World;
-use holdfast_common::simulation::volume::Crash;
+use holdfast_common::testing::failpoint::Step;
+use holdfast_common::testing::simulation::World;
+use holdfast_common::testing::simulation::volume::Crash;
 use rand::Rng;
 
 use crate::machine::{Life, Machine, Role, life, never};

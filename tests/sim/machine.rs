@@ -8,9 +8,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_common::failpoint::Step;
-use holdfast_common::simulation::World;
-use holdfast_common::simulation::volume::Crash;
+use holdfast_common::testing::failpoint::Step;
+use holdfast_common::testing::simulation::World;
+use holdfast_common::testing::simulation::volume::Crash;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::{JoinHandle, LocalSet};
 use tokio::time::Instant;

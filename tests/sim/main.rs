@@ -4,11 +4,11 @@
 //! that finds something finds it again. Some seeds, and one of them twice, are an ordinary test; `just sim --seeds N` plays more.
 
 mod cluster;
-mod director;
+mod fault_schedule;
 mod invariants;
 mod machine;
-mod play;
-mod script;
+mod run;
+mod scenario;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
@@ -16,9 +16,9 @@ use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use clap::Parser;
-use holdfast_common::failpoint::Step;
+use holdfast_common::testing::failpoint::Step;
 
-use crate::script::Wish;
+use crate::fault_schedule::Wish;
 
 /// Plays clusters in one thread, and breaks them.
 #[derive(Clone, Debug, Parser)]
@@ -91,7 +91,7 @@ fn perform(seed: u64, args: &Args) -> anyhow::Result<()> {
         power_alone: args.power_alone,
         wipes: args.wipes,
     };
-    let outcome = play::play(seed, &below, wish);
+    let outcome = run::play(seed, &below, wish);
     let _ = std::fs::remove_dir_all(&below);
     let outcome = outcome?;
     if args.log.is_some() {

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use bytes::Bytes;
-use holdfast_common::net::tcp::TcpStream;
-use holdfast_common::{clock, simulation};
+use holdfast_common::env::clock;
+use holdfast_common::rpc::tcp::TcpStream;
+use holdfast_common::testing::simulation;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};

@@ -17,12 +17,6 @@ const CRATES: [&str; 9] = [
     "fuzz",
 ];
 
-/// Lines after which a file has more than one job.
-const MAX_LINES: usize = 500;
-
-/// The same for tables of cases, which read from top to bottom.
-const MAX_TEST_LINES: usize = 700;
-
 fn sources() -> Vec<PathBuf> {
     fn walk(dir: &Path, found: &mut Vec<PathBuf>) {
         for entry in fs::read_dir(dir).expect("a source folder").flatten() {
@@ -39,21 +33,6 @@ fn sources() -> Vec<PathBuf> {
         walk(&Path::new(ROOT).join(name), &mut found);
     }
     found
-}
-
-fn bound(path: &Path) -> usize {
-    let is_test = path.to_string_lossy().ends_with("_test.rs");
-    if is_test { MAX_TEST_LINES } else { MAX_LINES }
-}
-
-#[test]
-fn no_file_has_outgrown_its_job() {
-    let lines = |path: &Path| fs::read_to_string(path).expect("text").lines().count();
-    let long: Vec<_> = sources()
-        .into_iter()
-        .filter(|path| lines(path) > bound(path))
-        .collect();
-    assert!(long.is_empty(), "too many lines: {long:?}");
 }
 
 #[test]

@@ -8,11 +8,9 @@ use h2::RecvStream;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use prost::Message;
 
-use crate::{
-    http::{RequestError, Share},
-    seat::Seat,
-    session::Failure,
-};
+use crate::connection_handle::Seat;
+use crate::http::{RequestError, Share};
+use crate::session::Failure;
 
 /// What a call that went well says (of `google.rpc.Code`).
 const OK: i32 = 0;
@@ -105,7 +103,8 @@ fn unframe(mut body: Bytes) -> Option<Bytes> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::messages::RangeRequest, *};
+    use super::super::messages::RangeRequest;
+    use super::*;
 
     #[test]
     fn a_message_travels_behind_its_length() {

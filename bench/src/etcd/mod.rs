@@ -8,21 +8,21 @@
 mod grpc;
 mod messages;
 
-use std::{io, sync::Arc, time::Duration};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
 
 use self::messages::{PutRequest, RangeRequest, RangeResponse, StatusRequest, StatusResponse};
-use crate::{
-    Error, Failure,
-    holdfast::endpoint,
-    http::{self, Access, Party},
-    keys::Key,
-    seat::Seat,
-    session::Answer,
-    workload::Consistency,
-};
+use crate::connection_handle::Seat;
+use crate::holdfast::endpoint;
+use crate::http::{Access, Party};
+use crate::keys::Key;
+use crate::session::Answer;
+use crate::workload::Consistency;
+use crate::{Error, Failure, http};
 
 /// Clients to a connection. On two cores sharing is what costs both sides least: `docs/measurements.md` has the figures.
 const CLIENTS_PER_CONNECTION: usize = 256;

@@ -3,18 +3,18 @@
 //! What is ready at once goes out in one write, and answers that came together are read together: per request both sides make a
 //! fraction of the system calls that a connection for each client takes.
 
-use std::{fmt, io, sync::Arc};
+use std::sync::Arc;
+use std::{fmt, io};
 
 use bytes::Bytes;
-use h2::{
-    RecvStream,
-    client::{Builder, SendRequest},
-};
+use h2::RecvStream;
+use h2::client::{Builder, SendRequest};
 use http::{HeaderValue, Method, Request, Response, header, request};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::{connection::RequestError, endpoint::Endpoint};
+use super::connection::RequestError;
+use super::endpoint::Endpoint;
 
 /// Bytes of one answer, and of all on a connection, that the server may send ahead of their being read.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;

@@ -1,9 +1,10 @@
 //! The load generator against a small HTTP server in memory that speaks the router's data routes.
 
 mod server;
-mod sharing;
+mod shared_connections;
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use holdfast_bench::{Error, Kind, Report, Target, Workload, load, run};
 use server::{Server, Trouble};

@@ -71,7 +71,7 @@ fn conclude(reports: &[Value]) -> Outcome {
         (differ, _) => Err(Failure::new(
             Exit::Other,
             format!(
-                "{differ} of {} ranges have replicas that hold different data: see HoldfastReplicasDiffer in docs/runbook.md",
+                "{differ} of {} ranges have replicas that hold different data: see HoldfastReplicasDiffer in docs/operations/runbook.md",
                 reports.len()
             ),
         )),

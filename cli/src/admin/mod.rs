@@ -2,8 +2,8 @@
 
 mod check;
 pub(crate) mod config;
+mod decommission;
 mod heat;
-mod leave;
 pub(crate) mod operator;
 pub(crate) mod placement;
 pub(crate) mod plan;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use holdfast_common::clock;
+use holdfast_common::env::clock;
 use indicatif::ProgressBar;
 use reqwest::Method;
 use serde_json::{Value, json};

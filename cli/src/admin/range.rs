@@ -1,17 +1,16 @@
 //! `holdfast range`.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::{Args, Subcommand};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde_json::{Value, json};
 
-use super::heat;
 use super::wait::change;
-use super::{cell, key_cell};
+use super::{cell, heat, key_cell};
 use crate::args::{AdminArgs, ChangeArgs};
 use crate::exit::Outcome;
 use crate::output;
@@ -71,7 +70,7 @@ pub(crate) enum RangeCommand {
     Check(super::check::CheckArgs),
     /// Place a range's replicas and its leader anew, at random among the stores that hold least
     Scatter(super::presplit::ScatterArgs),
-    /// Bring ranges back that have lost their majority for good: unsafe, see docs/unsafe-recovery.md
+    /// Bring ranges back that have lost their majority for good: unsafe, see docs/operations/unsafe-recovery.md
     Recover(super::recover::RecoverArgs),
 }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use serde_json::Value;
 
-use super::{cell, labels_cell, leave, verify};
+use super::{cell, decommission, labels_cell, verify};
 use crate::args::{AdminArgs, ChangeArgs};
 use crate::exit::Outcome;
 use crate::output::{self, Format};
@@ -77,16 +77,16 @@ pub(crate) async fn run(command: StoreCommand) -> Outcome {
         StoreCommand::Decommission { id, dry_run, change } => {
             send_away(id, dry_run, &change, "decommission").await
         }
-        StoreCommand::Resume { id, admin } => leave::resume(&admin, id).await,
+        StoreCommand::Resume { id, admin } => decommission::resume(&admin, id).await,
         StoreCommand::Verify { data_dir, output } => verify::run(&data_dir, output).await,
     }
 }
 
 async fn send_away(id: u64, dry_run: bool, change: &ChangeArgs, how: &str) -> Outcome {
     if dry_run {
-        leave::ask(&change.admin, id, how).await
+        decommission::ask(&change.admin, id, how).await
     } else {
-        leave::leave(change, id, how).await
+        decommission::leave(change, id, how).await
     }
 }
 

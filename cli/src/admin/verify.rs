@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use holdfast_store::identity;
-use holdfast_store::verify::{Error, Report, verify};
+use holdfast_store::server::identity;
+use holdfast_store::server::verify::{Error, Report, verify};
 use indicatif::ProgressBar;
 
 use crate::exit::{Exit, Failure, Outcome};

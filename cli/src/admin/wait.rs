@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use holdfast_common::clock;
+use holdfast_common::env::clock;
 use indicatif::{ProgressBar, ProgressStyle};
 use reqwest::Method;
 use serde_json::Value;

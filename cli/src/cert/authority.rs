@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::Path;
 
-use holdfast_common::clock;
-use holdfast_common::ids::ClusterId;
-use holdfast_common::tls::Identity;
+use holdfast_common::env::clock;
+use holdfast_common::security::tls::Identity;
+use holdfast_common::types::ids::ClusterId;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyPair, KeyUsagePurpose, SanType,
@@ -152,8 +152,8 @@ fn cluster_of(pem: &str) -> Option<ClusterId> {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::net::Role;
-    use holdfast_common::tls::{Files, Kind, Tls};
+    use holdfast_common::rpc::Role;
+    use holdfast_common::security::tls::{Files, Kind, Tls};
 
     use super::*;
     use crate::exit::Exit;

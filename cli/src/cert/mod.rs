@@ -10,10 +10,10 @@ mod show;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
-use holdfast_common::clock;
-use holdfast_common::ids::ClusterId;
-use holdfast_common::net::Role;
-use holdfast_common::tls::{Identity, Kind};
+use holdfast_common::env::clock;
+use holdfast_common::rpc::Role;
+use holdfast_common::security::tls::{Identity, Kind};
+use holdfast_common::types::ids::ClusterId;
 
 use self::authority::{Authority, Wish};
 use crate::exit::{Failure, Outcome};

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use holdfast_common::tls;
+use holdfast_common::security::tls;
 use serde_json::{Value, json};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;

@@ -9,7 +9,7 @@ use clap::Args;
 use flate2::read::MultiGzDecoder;
 use futures::stream::{FuturesUnordered, StreamExt};
 use holdfast_client::Client;
-use holdfast_common::clock;
+use holdfast_common::env::clock;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::rows::{self, Entry, FileFormat};

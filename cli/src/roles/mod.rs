@@ -2,11 +2,11 @@
 
 pub(crate) mod placement;
 mod process;
-#[cfg(test)]
-mod reference_test;
 pub(crate) mod router;
 mod settings;
 pub(crate) mod store;
+#[cfg(test)]
+mod tests;
 
 use std::path::PathBuf;
 

@@ -4,22 +4,22 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use axum::Json;
-use axum::Router;
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{Path, Request as HttpRequest, State};
 use axum::http::StatusCode;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use holdfast_common::origin::{self, Names};
+use axum::{Json, Router};
+use holdfast_common::security::csrf;
+use holdfast_common::security::csrf::Names;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 
 use super::cluster_file::{Entry, State as MemberState};
-use super::leave::leave;
+use super::decommission::leave;
 use super::tell;
 
 /// What the launcher is asked to do.
@@ -119,7 +119,7 @@ async fn own_pages(State(names): State<Names>, request: HttpRequest, next: Next)
         let why = "call the launcher by its IP address or localhost";
         return (StatusCode::FORBIDDEN, Json(json!({"error": why}))).into_response();
     }
-    if !request.method().is_safe() && origin::is_foreign(headers, uri) {
+    if !request.method().is_safe() && csrf::is_foreign(headers, uri) {
         return StatusCode::FORBIDDEN.into_response();
     }
     next.run(request).await

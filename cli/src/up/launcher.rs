@@ -5,15 +5,14 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use holdfast_common::env::clock;
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use holdfast_common::clock;
-
+use super::bootstrap::{is_founded, is_unregistered};
 use super::cluster_file::ClusterFile;
 use super::control::{self, Request};
-use super::founding::{is_founded, is_unregistered};
 use super::members::Members;
 use super::plan::{self, Role};
 use super::ready::Probe;

@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use holdfast_common::clock;
+use holdfast_common::env::clock;
 use rustix::process::Signal;
 use tokio::sync::mpsc;
 

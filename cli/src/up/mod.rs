@@ -1,22 +1,22 @@
 //! `holdfast up`: a local cluster, every member its own process.
 //!
 //! [`plan`] decides who there is and on which ports (pure), [`member`] is one child process, [`members`] are all of them,
-//! [`cluster_file`] tells the outside who runs, [`founding`] whether there is a cluster yet, [`control`] takes its [`wishes`] ([`leave`] is
+//! [`cluster_file`] tells the outside who runs, [`bootstrap`] whether there is a cluster yet, [`control`] takes its [`commands`] ([`decommission`] is
 //! the one that takes long), [`restarts`] brings back who died, [`removed`] leaves out stores that are no longer the cluster's, [`ready`]
 //! waits for the first write to be possible and [`launcher`] holds it all together.
 
+mod bootstrap;
 mod cluster_file;
+mod commands;
 mod control;
-mod founding;
+mod decommission;
 mod launcher;
-mod leave;
 mod member;
 mod members;
 mod plan;
 mod ready;
 mod removed;
 mod restarts;
-mod wishes;
 
 use std::fmt::Display;
 use std::io::Write;

@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
+use holdfast_common::env::clock;
 use reqwest::Client;
 use reqwest::header::HeaderMap;
 use serde::Deserialize;
 use serde_json::Value;
-
-use holdfast_common::clock;
 
 use crate::api::Login;
 use crate::exit::Outcome;

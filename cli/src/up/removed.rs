@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use holdfast_common::clock;
-use holdfast_store::identity::DataDir;
+use holdfast_common::env::clock;
+use holdfast_store::server::identity::DataDir;
 
 use super::launcher::Launcher;
 use super::plan::{Role, Spec};
@@ -51,8 +51,8 @@ fn known_as(spec: &Spec) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::ids::{ClusterId, StoreId};
-    use holdfast_store::quarantine::Found;
+    use holdfast_common::types::ids::{ClusterId, StoreId};
+    use holdfast_store::server::quarantine::Found;
 
     use super::super::{UpArgs, plan};
     use super::*;

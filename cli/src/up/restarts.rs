@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use holdfast_common::clock::{self, Instant};
+use holdfast_common::env::clock;
+use holdfast_common::env::clock::Instant;
 
 use super::launcher::Launcher;
 use super::member::Ended;

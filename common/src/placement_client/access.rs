@@ -3,11 +3,12 @@
 use futures::stream::{self, BoxStream, StreamExt};
 
 use super::{ATTEMPT, Next, Pace, PlacementClient};
-use crate::clock;
-use crate::net::{self, Lane};
+use crate::env::clock;
 use crate::proto::access::{Told, WatchAccess};
 use crate::proto::placement::Error as Refusal;
 use crate::proto::{self, method};
+use crate::rpc;
+use crate::rpc::Lane;
 
 /// How long the driver may be silent before another member is asked: it says something every second.
 const SILENCE: std::time::Duration = std::time::Duration::from_secs(3);
@@ -17,7 +18,7 @@ struct Watch {
     client: PlacementClient,
     /// The member that was asked last.
     asked: String,
-    items: Option<net::ResponseStream>,
+    items: Option<rpc::ResponseStream>,
     pace: Pace,
 }
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::StoreId;
+use crate::types::ids::StoreId;
 
 /// Whether a store's disk keeps up with its log. Told when that changes, and every ten seconds while it doesn't.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! What changes in a range, told as it changes (`docs/watching.md`): from the range's leader to a router; and what its stores agree on so
+//! What changes in a range, told as it changes (`docs/internals/watches.md`): from the range's leader to a router; and what its stores agree on so
 //! that another leader can go on.
 
 use bytes::Bytes;
@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use super::kv::{self, Target};
 use super::txn::Holder;
-use crate::ids::RangeId;
-use crate::key::{Key, Span};
-use crate::revision::Revision;
+use crate::types::ids::RangeId;
+use crate::types::key::{Key, Span};
+use crate::types::revision::Revision;
 
 /// Most ranges in a [`Keep`].
 pub const MAX_KEPT: usize = 4_096;

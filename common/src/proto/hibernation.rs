@@ -1,12 +1,12 @@
-//! Between stores whose replicas sleep: their timers are stopped (`docs/hibernation.md`).
+//! Between stores whose replicas sleep: their timers are stopped (`docs/internals/hibernation.md`).
 //!
 //! None of these messages moves a range's state. [`Sleep`] and [`Wake`] only stop and start the timers of replicas, so one
 //! that is lost, repeated or late costs time and nothing else.
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::StoreId;
 use crate::proto::raft::Route;
+use crate::types::ids::StoreId;
 
 /// Most replicas in one [`Sleep`].
 pub const MAX_REPLICAS: usize = 1024;
@@ -46,7 +46,7 @@ pub struct Wake {
 }
 
 /// Asks a store for its word that none of its replicas votes against the sleeping leaders of the one that asks: see
-/// [`pledge`](crate::raft::pledge).
+/// [`pledge`](crate::raft::fortification).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AskSupport {
     /// Who asks.
@@ -86,8 +86,8 @@ mod tests {
     use serde::de::DeserializeOwned;
 
     use super::*;
-    use crate::ids::{RangeId, ReplicaId};
     use crate::proto::{decode, encode};
+    use crate::types::ids::{RangeId, ReplicaId};
 
     fn comes_back<T: Serialize + DeserializeOwned + PartialEq + Debug>(message: &T) {
         assert_eq!(decode::<T>(&encode(message)).as_ref(), Ok(message));

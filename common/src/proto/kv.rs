@@ -4,10 +4,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::txn::{Holder, Left, LockedKeys, Prepared, TxnId, TxnStep};
-use crate::ids::{RangeId, ReplicaId, SessionId, StoreId};
-use crate::key::{Key, Span};
-use crate::range::Descriptor;
-use crate::revision::Revision;
+use crate::types::ids::{RangeId, ReplicaId, SessionId, StoreId};
+use crate::types::key::{Key, Span};
+use crate::types::range::Descriptor;
+use crate::types::revision::Revision;
 
 /// Which range the router believes to be right, and how new its belief is. A store whose range has other bounds answers
 /// [`Error::StaleEpoch`], so that a request is never served by a range that no longer, or not yet, owns its keys.
@@ -15,7 +15,7 @@ use crate::revision::Revision;
 pub struct Target {
     /// The range.
     pub range: RangeId,
-    /// Its bounds version: [`crate::range::Epoch::bounds`].
+    /// Its bounds version: [`crate::types::range::Epoch::bounds`].
     pub bounds: u64,
 }
 
@@ -164,7 +164,7 @@ impl Act {
 /// A client's name for a write, under which the range applies it at most once for a while, whoever sends it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Once {
-    /// The name: 1 to [`crate::limits::MAX_TOKEN_BYTES`] bytes. It belongs to the write's key: for another key it is another name.
+    /// The name: 1 to [`crate::types::limits::MAX_TOKEN_BYTES`] bytes. It belongs to the write's key: for another key it is another name.
     pub token: Bytes,
     /// How long it is remembered, milliseconds, by the range's revisions; at least 1.
     pub window_ms: u64,
@@ -303,10 +303,10 @@ pub struct ScanRequest {
     pub reverse: bool,
     /// Leave the values out.
     pub keys_only: bool,
-    /// Most rows; the store caps it at [`crate::limits::MAX_SCAN_PAGE_ROWS`].
+    /// Most rows; the store caps it at [`crate::types::limits::MAX_SCAN_PAGE_ROWS`].
     pub limit: u32,
     /// Most bytes of keys and values, exceeded by at most one row; the store caps it at
-    /// [`crate::limits::MAX_SCAN_PAGE_BYTES`].
+    /// [`crate::types::limits::MAX_SCAN_PAGE_BYTES`].
     pub max_bytes: u32,
 }
 

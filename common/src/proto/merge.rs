@@ -1,9 +1,9 @@
-//! Between the leaders of two neighbouring ranges that become one (`docs/split-merge.md`).
+//! Between the leaders of two neighbouring ranges that become one (`docs/internals/split-merge.md`).
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{RangeId, StoreId};
+use crate::types::ids::{RangeId, StoreId};
 
 /// Asks whoever leads the range left of `start` to take over the range that begins there.
 ///

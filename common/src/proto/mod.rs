@@ -2,13 +2,13 @@
 //!
 //! A message is one version byte and a postcard body. Postcard is positional, so a field is never added, removed or
 //! reordered within a version: a new shape is a new version (or a new method), and a reader that does not know a version
-//! says so ([`DecodeError::Version`]) rather than guess. The transport below ([`crate::net`]) adds ids, deadlines and the
+//! says so ([`DecodeError::Version`]) rather than guess. The transport below ([`crate::rpc`]) adds ids, deadlines and the
 //! cluster id.
 
 pub mod access;
-pub mod check;
-pub mod cut;
+pub mod consistency_check;
 pub mod disk;
+pub mod export_snapshot;
 pub mod feed;
 pub mod hibernation;
 pub mod kv;
@@ -23,7 +23,7 @@ use postcard::ser_flavors::Size;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::net::Role;
+use crate::rpc::Role;
 
 /// The version that this build writes, and the only one that it reads.
 pub const VERSION: u8 = 1;
@@ -44,15 +44,15 @@ pub mod method {
     pub const KV_EXPLAIN_WRITE: u16 = 0x0106;
     /// [`super::feed::FeedRequest`] → a stream of `Result<feed::Told, feed::Refused>`.
     pub const KV_FEED: u16 = 0x0107;
-    /// [`super::cut::Hold`] → `Result<cut::Held, cut::Refused>`.
+    /// [`super::export_snapshot::Hold`] → `Result<cut::Held, cut::Refused>`.
     pub const CUT_HOLD: u16 = 0x0109;
-    /// [`super::cut::Take`] → `Result<(), cut::Refused>`.
+    /// [`super::export_snapshot::Take`] → `Result<(), cut::Refused>`.
     pub const CUT_TAKE: u16 = 0x010a;
-    /// [`super::cut::LetGo`] → `()`.
+    /// [`super::export_snapshot::LetGo`] → `()`.
     pub const CUT_LET_GO: u16 = 0x010b;
-    /// [`super::cut::CutScan`] → `Result<cut::CutPage, cut::Refused>`.
+    /// [`super::export_snapshot::CutScan`] → `Result<cut::CutPage, cut::Refused>`.
     pub const CUT_SCAN: u16 = 0x010c;
-    /// [`super::cut::CutDecision`] → `Result<Option<txn::Left>, cut::Refused>`.
+    /// [`super::export_snapshot::CutDecision`] → `Result<Option<txn::Left>, cut::Refused>`.
     pub const CUT_DECISION: u16 = 0x010d;
     /// 0x010e–0x010f are kept for further data operations.
     pub const KV_LAST: u16 = 0x010f;
@@ -85,7 +85,7 @@ pub mod method {
     pub const PLACEMENT_WATCH_ACCESS: u16 = 0x0307;
     /// [`super::recovery::Lose`] → `Result<(), placement::Error>`, from a store.
     pub const PLACEMENT_LOSE: u16 = 0x0308;
-    /// [`super::check::Findings`] → `Result<(), placement::Error>`, from a store.
+    /// [`super::consistency_check::Findings`] → `Result<(), placement::Error>`, from a store.
     pub const PLACEMENT_FINDINGS: u16 = 0x0309;
     /// [`super::placement::Heartbeat`] → `Result<(), placement::Error>`, from a store: part of a full one that does not fit in a
     /// message. Only the first part says that it is full. The last is a [`PLACEMENT_HEARTBEAT`]; none counts before it.
@@ -106,11 +106,11 @@ pub mod method {
     pub const STORE_WAKE: u16 = 0x0405;
     /// [`super::hibernation::AreYouThere`] → [`super::hibernation::HereIAm`], between stores.
     pub const STORE_ALIVE: u16 = 0x0406;
-    /// [`super::check::Check`] → `Result<check::Report, placement::StepError>`, from the driver to a range's leader.
+    /// [`super::consistency_check::Check`] → `Result<check::Report, placement::StepError>`, from the driver to a range's leader.
     pub const STORE_CHECK: u16 = 0x0407;
-    /// [`super::check::Question`] → [`super::check::Answer`], between stores.
+    /// [`super::consistency_check::Question`] → [`super::consistency_check::Answer`], between stores.
     pub const STORE_SUM: u16 = 0x0408;
-    /// [`super::check::Report`] → `()`, between stores: what came of a check.
+    /// [`super::consistency_check::Report`] → `()`, between stores: what came of a check.
     pub const STORE_COMPARED: u16 = 0x0409;
     /// [`super::hibernation::Sleep`] → [`super::hibernation::SleepAnswer`], between stores.
     pub const STORE_SLEEP: u16 = 0x040a;

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{ClusterId, MemberId, RangeId, ReplicaId, StoreId};
-use crate::key::Key;
-use crate::load::Load;
 use crate::proto::recovery::Recover;
-use crate::range::{Descriptor, Replica};
+use crate::types::ids::{ClusterId, MemberId, RangeId, ReplicaId, StoreId};
+use crate::types::key::Key;
+use crate::types::load::Load;
+use crate::types::range::{Descriptor, Replica};
 
 /// Why the driver did not do as asked.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -67,7 +67,7 @@ pub enum Error {
     /// The store is not given up: without it ranges would have no majority.
     #[error(
         "store {store} can't be given up: without it {ranges} of its ranges have no majority of their replicas ({example} is one). Bring the \
-         other stores back and try again, or see docs/unsafe-recovery.md"
+         other stores back and try again, or see docs/operations/unsafe-recovery.md"
     )]
     StillNeeded {
         /// The store.
@@ -78,7 +78,9 @@ pub enum Error {
         example: RangeId,
     },
     /// The store belongs to the cluster, and the driver has never heard of it: the driver's state was lost.
-    #[error("the placement driver has lost its state and does not know store {0}: see docs/runbook.md")]
+    #[error(
+        "the placement driver has lost its state and does not know store {0}: see docs/operations/runbook.md"
+    )]
     Stranger(StoreId),
 }
 
@@ -353,7 +355,7 @@ pub enum Step {
     AddLearner {
         /// The range.
         range: RangeId,
-        /// The replica to add; its role is [`crate::range::Role::Learner`].
+        /// The replica to add; its role is [`crate::types::range::Role::Learner`].
         replica: Replica,
     },
     /// To the leader: change the voters through a joint configuration; also completes a joint configuration that an
@@ -391,7 +393,7 @@ pub enum Step {
         /// The replica.
         replica: ReplicaId,
     },
-    /// To the leader: give the range to its left neighbour, which lies on the same stores (`docs/split-merge.md`).
+    /// To the leader: give the range to its left neighbour, which lies on the same stores (`docs/internals/split-merge.md`).
     Merge {
         /// The range that is to end.
         range: RangeId,

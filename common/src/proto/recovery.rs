@@ -1,13 +1,13 @@
 //! Bringing a range back that has lost its majority for good: what survivors say of themselves, and the order to go on
-//! with one of them. See `docs/unsafe-recovery.md`.
+//! with one of them. See `docs/operations/unsafe-recovery.md`.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{ClusterId, RangeId, ReplicaId, StoreId};
-use crate::key::Span;
-use crate::range::{Descriptor, Epoch};
+use crate::types::ids::{ClusterId, RangeId, ReplicaId, StoreId};
+use crate::types::key::Span;
+use crate::types::range::{Descriptor, Epoch};
 
 /// Most ranges in one [`Survey`].
 pub const MAX_SURVEYED: usize = 1_000;

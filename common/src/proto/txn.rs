@@ -1,12 +1,12 @@
-//! Transactions whose keys lie in several ranges (`docs/transactions.md`): what each range is asked for.
+//! Transactions whose keys lie in several ranges (`docs/internals/transactions.md`): what each range is asked for.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
 use super::kv::{Act, Action, Condition, Record, Txn};
-use crate::key::Key;
-use crate::revision::Revision;
+use crate::types::key::Key;
+use crate::types::revision::Revision;
 
 /// Names one attempt to carry a transaction out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

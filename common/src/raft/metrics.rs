@@ -1,9 +1,8 @@
 //! What the Raft log and the Raft network measure, for stores and placement members alike.
 
+use super::{log, network};
 use crate::telemetry::catalogue::{Label, Metric, describe};
 use crate::telemetry::disk;
-
-use super::{log, network};
 
 /// Messages by type.
 pub(super) const MESSAGES: [&str; 6] = ["append", "vote", "pre_vote", "transfer", "heartbeats", "snapshot"];

@@ -17,9 +17,10 @@ use openraft::raft::responder::Responder;
 use openraft::vote::RaftLeaderId;
 use serde::{Deserialize, Serialize};
 
-use crate::clock::{self, Instant};
-use crate::ids::{ReplicaId, StoreId};
+use crate::env::clock;
+use crate::env::clock::Instant;
 use crate::proto::kv::{self, WriteOutcome};
+use crate::types::ids::{ReplicaId, StoreId};
 
 /// Openraft's type table.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,4 +1,4 @@
-//! What a metric is, said once: the tables made of these describe each metric to Prometheus, make `docs/metrics.md`, and
+//! What a metric is, said once: the tables made of these describe each metric to Prometheus, make `docs/reference/metrics.md`, and
 //! are what the tests hold a process's exposition to.
 
 use std::fmt;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
 
-use crate::ids::StoreId;
+use crate::types::ids::StoreId;
 
 /// Peers with series of their own.
 const MAX_PEERS: usize = 64;

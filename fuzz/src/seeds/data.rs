@@ -3,8 +3,6 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use holdfast_common::ids::{RangeId, ReplicaId, SessionId, StoreId};
-use holdfast_common::key::{Key, Span};
 use holdfast_common::proto::feed::{Change, FeedRequest, News, Recall, Refused, Told};
 use holdfast_common::proto::kv::{
     self, Act, Action, Committed, Condition, Consistency, GetAnswer, GetRequest, LeaderHint, Mutation, Once,
@@ -12,8 +10,10 @@ use holdfast_common::proto::kv::{
 };
 use holdfast_common::proto::txn::{Holder, TxnId};
 use holdfast_common::proto::{self};
-use holdfast_common::range::{Descriptor, Epoch, Replica, Role};
-use holdfast_common::revision::Revision;
+use holdfast_common::types::ids::{RangeId, ReplicaId, SessionId, StoreId};
+use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
+use holdfast_common::types::revision::Revision;
 use serde::Serialize;
 
 use super::Seed;

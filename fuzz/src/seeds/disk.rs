@@ -3,32 +3,32 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use holdfast_common::ids::{ClusterId, MemberId, RangeId, ReplicaId, SessionId, StoreId};
-use holdfast_common::key::Span;
 use holdfast_common::proto;
 use holdfast_common::proto::kv::{Condition, Mutation, WriteOutcome};
 use holdfast_common::raft::log::records;
 use holdfast_common::raft::types::{
     self, Entry, LogId, Membership, Node, Payload, SnapshotMeta, StoredMembership, Vote,
 };
-use holdfast_common::revision::Revision;
-use holdfast_placement::command::{Changes, Command as Plan};
+use holdfast_common::types::ids::{ClusterId, MemberId, RangeId, ReplicaId, SessionId, StoreId};
+use holdfast_common::types::key::Span;
+use holdfast_common::types::revision::Revision;
+use holdfast_placement::fsm::command::{Changes, Command as Plan};
+use holdfast_placement::fsm::settings::Settings;
+use holdfast_placement::fsm::snapshot::Image;
+use holdfast_placement::fsm::state::{Member, State, StoreIntent};
 use holdfast_placement::operator::{Intent, Kind};
-use holdfast_placement::settings::Settings;
-use holdfast_placement::snapshot::Image;
-use holdfast_placement::state::{Member, State, StoreIntent};
-use holdfast_store::command::{Absorb, Command, Split, Write};
-use holdfast_store::keys;
-use holdfast_store::record::Header;
-use holdfast_store::row::RangeRow;
-use holdfast_store::sessions::{Floor, Sessions, WriteName};
-use holdfast_store::state::Merge;
+use holdfast_store::fsm::command::{Absorb, Command, Split, Write};
+use holdfast_store::fsm::range_row::RangeRow;
+use holdfast_store::fsm::sessions::{Floor, Sessions, WriteName};
+use holdfast_store::fsm::state::Merge;
+use holdfast_store::storage::keys;
+use holdfast_store::storage::record::Header;
 
 use super::Seed;
+use super::cluster::{credential, heartbeat, join, register};
 use super::data::{descriptor, key, once, txn};
-use super::group::{credential, heartbeat, join, register};
 use crate::input::Output;
-use crate::{driver, journal, log, range, snapshots, store};
+use crate::{log, placement, range, snapshots, store, wal};
 
 pub(super) const NOW: Revision = Revision(1_790_000_000_000 << 20);
 
@@ -91,7 +91,7 @@ fn log() -> Vec<Seed> {
     ]
 }
 
-/// Batches as [`journal`] makes them: how many rows each has, and marks.
+/// Batches as [`wal`] makes them: how many rows each has, and marks.
 fn journals() -> Vec<Seed> {
     let batch = |out: Output, mark: u8, commit: u64| {
         out.byte(0x11 | mark)
@@ -103,21 +103,21 @@ fn journals() -> Vec<Seed> {
             .section(b"value")
     };
     let list = |marks: &[u8]| {
-        let out = Output::new(journal::BATCHES).number(100);
+        let out = Output::new(wal::BATCHES).number(100);
         let out = (1..)
             .zip(marks)
             .fold(out, |out, (commit, mark)| batch(out, *mark, commit));
         out.rest(b"")
     };
     let whole = list(&[0, 0, 0]);
-    let raw = journal::written(&whole[1..]);
+    let raw = wal::written(&whole[1..]);
     vec![
         Seed::new("journal", "torn", list(&[0, 0, 0x40])),
         Seed::new("journal", "damaged", list(&[0, 0x20, 0, 0])),
         Seed::new(
             "journal",
             "raw",
-            Output::new(journal::RAW).rest(&[&raw[..], &[0; 64]].concat()),
+            Output::new(wal::RAW).rest(&[&raw[..], &[0; 64]].concat()),
         ),
         Seed::new("journal", "batches", whole),
     ]
@@ -422,17 +422,21 @@ fn driver() -> Vec<Seed> {
         last_membership: StoredMembership::new(Some(LogId::new_term_index(2, 70)), membership()),
     };
     let file = Image::new(&meta, state).encode();
-    let sealed = Output::new(driver::IMAGE).byte(file[7]).section(&file[24..]);
-    let beats = (1..4).fold(Output::new(driver::HEARTBEATS), |out, sequence| {
+    let sealed = Output::new(placement::IMAGE).byte(file[7]).section(&file[24..]);
+    let beats = (1..4).fold(Output::new(placement::HEARTBEATS), |out, sequence| {
         out.byte(200).section(&proto::encode(&heartbeat(sequence)))
     });
     vec![
         Seed::new(
             "driver",
             "commands",
-            listed(Output::new(driver::COMMANDS)).rest(b""),
+            listed(Output::new(placement::COMMANDS)).rest(b""),
         ),
-        Seed::new("driver", "raw-image", Output::new(driver::RAW_IMAGE).rest(&file)),
+        Seed::new(
+            "driver",
+            "raw-image",
+            Output::new(placement::RAW_IMAGE).rest(&file),
+        ),
         Seed::new("driver", "image", listed(sealed).rest(b"")),
         Seed::new("driver", "heartbeats", beats.rest(b"")),
     ]

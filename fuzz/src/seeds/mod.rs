@@ -3,10 +3,10 @@
 //! `HOLDFAST_BLESS=1 cargo test -p holdfast-fuzz` writes them to `corpus/` anew. Names of values begin with `seed-`; what was found to do
 //! harm has another name, and stays.
 
+mod cluster;
 mod data;
 mod disk;
-mod group;
-mod outside;
+mod external;
 mod txn;
 
 /// An input of a target.
@@ -28,9 +28,9 @@ impl Seed {
 
 /// All of them, the same ones each time.
 pub fn all() -> Vec<Seed> {
-    let mut seeds = outside::seeds();
+    let mut seeds = external::seeds();
     seeds.extend(data::seeds());
-    seeds.extend(group::seeds());
+    seeds.extend(cluster::seeds());
     seeds.extend(disk::seeds());
     seeds.extend(txn::seeds());
     seeds

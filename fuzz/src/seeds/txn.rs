@@ -1,17 +1,17 @@
 //! Transactions over several ranges: messages, entries and rows.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use holdfast_common::ids::SessionId;
 use holdfast_common::proto::kv::{self, Condition, Mutation, WriteOutcome};
 use holdfast_common::proto::txn::{Holder, Left, LockKeys, LockedKeys, Prepared, TxnId, TxnStep};
-use holdfast_store::command::{Command, Write};
-use holdfast_store::keys;
-use holdfast_store::row::RangeRow;
-use holdfast_store::transactions::Mark;
+use holdfast_common::types::ids::SessionId;
+use holdfast_store::fsm::command::{Command, Write};
+use holdfast_store::fsm::range_row::RangeRow;
+use holdfast_store::fsm::transactions::Mark;
+use holdfast_store::storage::keys;
 
-use super::Seed;
-use super::data::{self, key, message, txn};
+use super::data::{key, message, txn};
 use super::disk::{self, NOW, range_row, split};
+use super::{Seed, data};
 use crate::input::Output;
 use crate::{range, store};
 

@@ -2,26 +2,27 @@
 //!
 //! An operator is planned when it is started ([`plan`]), in the replicated state, so that ids are minted with it and a new
 //! leading member goes on where the last one stopped. Each [`Action`] knows what to tell which store, and by what it is
-//! seen to be done ([`action`]); nothing is taken as done because it was sent. [`judge`] decides, from what the stores
+//! seen to be done ([`step`]); nothing is taken as done because it was sent. [`progress`] decides, from what the stores
 //! report, whether an operator stays, goes on or ends.
 
-pub mod action;
-pub mod first;
-pub mod judge;
+pub mod bootstrap;
 pub mod plan;
+pub mod presplit;
+pub mod progress;
 pub mod recover;
+pub mod step;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use holdfast_common::ids::{OperatorId, RangeId, ReplicaId, StoreId};
-use holdfast_common::key::Key;
-use holdfast_common::range::{Descriptor, Replica, Role};
+use holdfast_common::types::ids::{OperatorId, RangeId, ReplicaId, StoreId};
+use holdfast_common::types::key::Key;
+use holdfast_common::types::range::{Descriptor, Replica, Role};
 use serde::{Deserialize, Serialize};
 
-pub use self::action::Action;
 pub use self::plan::Refusal;
 pub use self::recover::Recovery;
 use self::recover::is_irrevocable;
+pub use self::step::Action;
 
 /// Ended operators that are remembered.
 pub const MAX_HISTORY: usize = 500;
@@ -332,4 +333,4 @@ impl Operators {
 }
 
 #[cfg(test)]
-mod traces_test;
+mod tests;

@@ -3,15 +3,15 @@
 //! Planning happens when the command that starts an operator is applied, from the replicated state alone, so that every
 //! member plans the same. What only the leading member knows (who leads, who is alive) is looked at when steps are taken.
 
-use holdfast_common::ids::{OperatorId, RangeId, ReplicaId, StoreId};
-use holdfast_common::key::Key;
 use holdfast_common::proto::placement::VoterChange;
-use holdfast_common::range::{Descriptor, Replica, Role};
+use holdfast_common::types::ids::{OperatorId, RangeId, ReplicaId, StoreId};
+use holdfast_common::types::key::Key;
+use holdfast_common::types::range::{Descriptor, Replica, Role};
 use serde::{Deserialize, Serialize};
 
-use super::action::voters;
-use super::{Action, Kind, Relocation, first, recover};
-use crate::state::{State, StoreIntent};
+use super::step::voters;
+use super::{Action, Kind, Relocation, bootstrap, recover};
+use crate::fsm::state::{State, StoreIntent};
 
 /// Why an operator is not started.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -48,7 +48,7 @@ pub fn plan(state: &State, range: RangeId, kind: &Kind, ids: &mut dyn Mint) -> R
         return recover::plan(state, range, recovery, ids);
     }
     if let Kind::CreateFirst { on } = kind {
-        return first::plan(state, range, *on, ids);
+        return bootstrap::plan(state, range, *on, ids);
     }
     if let Some(busy) = state.operators.on_range(range) {
         return Err(Refusal::RangeBusy(range, busy.id));

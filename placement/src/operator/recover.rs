@@ -4,15 +4,15 @@
 //! range; so the operator has no timeout and can't be cancelled, and only a recovery that names the chosen survivor's own
 //! store as lost may take its place, in a later generation.
 
-use holdfast_common::ids::{RangeId, ReplicaId, StoreId};
-use holdfast_common::key::Span;
 use holdfast_common::proto::recovery::{LogEnd, Recover};
-use holdfast_common::range::{Epoch, Replica, Role};
+use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
+use holdfast_common::types::key::Span;
+use holdfast_common::types::range::{Epoch, Replica, Role};
 use serde::{Deserialize, Serialize};
 
 use super::plan::Mint;
 use super::{Action, Kind, Operator, Refusal};
-use crate::state::State;
+use crate::fsm::state::State;
 
 /// What is to be gone on with.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,21 +14,21 @@
 //! says where load goes.
 //!
 //! No store takes what would leave it nearly full. For room no store gives to a fuller one, nor by bytes to one that is fuller and
-//! holds a third of what it could: [`room`](super::room) says why.
+//! holds a third of what it could: [`room`](super::capacity) says why.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast_common::ids::{RangeId, StoreId};
-use holdfast_common::range::Descriptor;
+use holdfast_common::types::ids::{RangeId, StoreId};
+use holdfast_common::types::range::Descriptor;
 
-use super::burden::{Burden, units};
-use super::placing::{is_at_home, is_crowded, neighbours, sort, zone};
-use super::room::{Rooms, size};
+use super::capacity::{Rooms, size};
+use super::selector::{is_at_home, is_crowded, neighbours, sort, zone};
+use super::store_load::{Burden, units};
 use super::{Idea, Scheduler, Score};
+use crate::cluster::view::View;
+use crate::fsm::settings::Settings;
 use crate::operator::Kind;
-use crate::settings::Settings;
-use crate::view::View;
 
 /// See the module.
 #[derive(Clone, Copy, Debug)]

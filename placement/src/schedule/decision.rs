@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use holdfast_common::ids::{OperatorId, RangeId};
+use holdfast_common::types::ids::{OperatorId, RangeId};
 
 use super::{Idea, Score};
 use crate::operator::Kind;

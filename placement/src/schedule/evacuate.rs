@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_common::ids::StoreId;
-use holdfast_common::range::{Descriptor, Role};
+use holdfast_common::types::ids::StoreId;
+use holdfast_common::types::range::{Descriptor, Role};
 
-use super::placing::{as_f64, can_spare, destinations_beside, heirs, leaderships, sort};
+use super::selector::{as_f64, can_spare, destinations_beside, heirs, leaderships, sort};
 use super::{Idea, MAX_IDEAS, Scheduler, Score, first_of_each};
+use crate::cluster::view::{RangeHealth, View};
+use crate::fsm::settings::Settings;
+use crate::fsm::state::{Store, StoreIntent};
 use crate::operator::Kind;
-use crate::settings::Settings;
-use crate::state::{Store, StoreIntent};
-use crate::view::{RangeHealth, View};
 
 /// See the module. Whoever drains a store wants it done, so no setting switches this off; resuming the store does.
 #[derive(Clone, Copy, Debug)]

@@ -9,16 +9,16 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use holdfast_common::ids::{RangeId, StoreId};
-use holdfast_common::range::{Descriptor, Role};
+use holdfast_common::types::ids::{RangeId, StoreId};
+use holdfast_common::types::range::{Descriptor, Role};
 
-use super::burden::{Burden, future_leader, units};
-use super::placing::{heirs, neighbours, preference};
+use super::selector::{heirs, neighbours, preference};
+use super::store_load::{Burden, future_leader, units};
 use super::{Idea, Scheduler};
+use crate::cluster::view::{Health, View};
+use crate::fsm::settings::Settings;
+use crate::fsm::state::StoreIntent;
 use crate::operator::Kind;
-use crate::settings::Settings;
-use crate::state::StoreIntent;
-use crate::view::{Health, View};
 
 /// See the module.
 #[derive(Clone, Copy, Debug)]

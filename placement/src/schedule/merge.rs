@@ -5,12 +5,12 @@
 //! few requests come, and their bounds have been what they are for a while: an empty key space that somebody has cut up in
 //! advance is given the time to fill.
 
-use holdfast_common::range::Descriptor;
+use holdfast_common::types::range::Descriptor;
 
 use super::{Idea, MAX_IDEAS, Scheduler};
+use crate::cluster::view::{Health, View};
+use crate::fsm::settings::Settings;
 use crate::operator::Kind;
-use crate::settings::Settings;
-use crate::view::{Health, View};
 
 /// See the module.
 #[derive(Clone, Copy, Debug)]

@@ -2,41 +2,42 @@
 //!
 //! A scheduler only chooses; the [`Driver`] holds its choices against the limits, records what becomes of them, and hands
 //! those that are taken to the leading member. To add one: implement [`Scheduler`] in a file of its own, add it to
-//! [`all`] and its switch to [`Schedulers`](crate::settings::Schedulers).
+//! [`all`] and its switch to [`Schedulers`](crate::fsm::settings::Schedulers).
 
 mod balance;
-pub mod burden;
-pub mod cadence;
+mod balance_leaders;
+mod capacity;
+pub mod controller;
 pub mod decision;
-pub mod departure;
-pub mod driver;
+pub mod drain_progress;
+pub mod dry_run;
 mod evacuate;
 mod hot;
-mod leaders;
+pub mod interval;
 mod merge;
-pub mod pace;
-mod placing;
+pub mod precheck;
 pub(crate) mod repair;
-mod room;
 mod scatter;
+mod selector;
 mod split;
-mod split_load;
+mod split_by_load;
+pub mod store_load;
 
-use holdfast_common::ids::{RangeId, StoreId};
+use holdfast_common::types::ids::{RangeId, StoreId};
 
 pub use self::balance::Balance;
-pub use self::driver::Driver;
+pub use self::balance_leaders::BalanceLeaders;
+pub use self::controller::Driver;
 pub use self::evacuate::Evacuate;
 pub use self::hot::Hot;
-pub use self::leaders::BalanceLeaders;
 pub use self::merge::MergeSmall;
 pub use self::repair::Repair;
 pub use self::scatter::scatter;
 pub use self::split::SplitBySize;
-pub use self::split_load::SplitByLoad;
+pub use self::split_by_load::SplitByLoad;
+use crate::cluster::view::View;
+use crate::fsm::settings::Settings;
 use crate::operator::Kind;
-use crate::settings::Settings;
-use crate::view::View;
 
 /// Most ideas that a scheduler has at a time, those that can be carried out and the others apart; the rest is found again at the next look.
 pub const MAX_IDEAS: usize = 64;
@@ -117,8 +118,4 @@ pub fn all() -> Vec<Box<dyn Scheduler>> {
 }
 
 #[cfg(test)]
-mod balance_test;
-#[cfg(test)]
-mod hot_test;
-#[cfg(test)]
-mod motion_test;
+mod tests;

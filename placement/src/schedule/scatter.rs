@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast_common::ids::StoreId;
-use holdfast_common::range::{Descriptor, Replica, Role};
+use holdfast_common::types::ids::StoreId;
+use holdfast_common::types::range::{Descriptor, Replica, Role};
 
 use super::Score;
-use super::placing::{destinations, is_at_home, leaderships, neighbours, preference, score, sort};
+use super::selector::{destinations, is_at_home, leaderships, neighbours, preference, score, sort};
+use crate::cluster::view::View;
 use crate::operator::{Kind, Relocation};
-use crate::view::View;
 
 /// How many replicas more than the least a store may hold and still be chosen.
 const SLACK: f64 = 1.5;
@@ -99,12 +99,12 @@ fn lead(range: &Descriptor, view: &View<'_>, pick: &mut dyn FnMut(usize) -> usiz
 mod tests {
     use std::collections::BTreeMap;
 
-    use holdfast_common::key::Key;
+    use holdfast_common::types::key::Key;
 
     use super::*;
     use crate::operator::Status;
     use crate::schedule::{Repair, Scheduler};
-    use crate::world::World;
+    use crate::tests::mock_cluster::World;
 
     /// Numbers that look like chance and are the same every time.
     fn dice() -> impl FnMut(usize) -> usize {

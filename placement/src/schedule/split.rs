@@ -1,9 +1,9 @@
 //! Splits ranges that have grown past the size that the settings name.
 
 use super::{Idea, MAX_IDEAS, Scheduler, first_of_each};
+use crate::cluster::view::View;
+use crate::fsm::settings::Settings;
 use crate::operator::Kind;
-use crate::settings::Settings;
-use crate::view::View;
 
 /// See the module.
 #[derive(Clone, Copy, Debug)]

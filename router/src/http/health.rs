@@ -5,8 +5,8 @@ use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Response};
 
 use super::Exchange;
-use super::body::Body;
 use super::problem::{Code, Problem};
+use super::transport::body::Body;
 
 /// The text format of Prometheus.
 const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";

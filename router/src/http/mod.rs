@@ -1,75 +1,55 @@
 //! The HTTP side: from a parsed request to its answer.
 //!
 //! [`Front::serve`] names the request, finds the resource by its raw path, and turns whatever the resource says, answer or
-//! [`Problem`], into a response. One file a resource: [`kv`], [`scan`], [`export`], [`watch`], [`health`]; and
-//! [`seed`], the routes of the systems that this one grew out of.
+//! [`Problem`], into a response. One file a resource: [`v1::kv`], [`v1::scan`], [`v1::export`], [`v1::watch`], [`health`]; and
+//! [`compat`], the routes of the systems that this one grew out of.
 
-mod batch;
-mod body;
-pub(crate) mod budget;
-pub mod decoding;
-mod etag;
-mod events;
-mod explain;
-mod export;
-mod guarded;
-mod gzip;
+mod authorization;
+pub(crate) mod codec;
+mod compat;
+pub mod fuzzing;
 mod health;
-mod http2;
-mod idempotency;
-mod json;
-mod kv;
-pub(crate) mod listener;
-mod listing;
+pub(crate) mod memory_budget;
 mod openapi;
-mod operations;
-mod paging;
-mod percent;
-mod permit;
 mod problem;
-mod query;
-mod request_id;
 mod resource;
-mod scan;
-mod seed;
-mod tally;
-mod txn;
-mod upload;
-mod watch;
+pub(crate) mod transport;
+pub(crate) mod v1;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_common::access::Principal;
-use holdfast_common::clock::{self, Instant};
-use holdfast_common::net::server::MAX_STREAMS;
-use holdfast_common::origin;
+use holdfast_common::env::clock;
+use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::Once;
+use holdfast_common::rpc::server::MAX_STREAMS;
+use holdfast_common::security::acl::Principal;
+use holdfast_common::security::csrf;
 use http::header::{CONNECTION, CONTENT_LENGTH, EXPECT, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use http::request::Parts;
 use http::{Method, Response, Version};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::body::ReadLimits;
-use self::body::{Body, Received, SMALL_BYTES};
-use self::budget::Budget;
-use self::guarded::Activity;
-pub(crate) use self::guarded::Patience;
-use self::paging::Company;
-use self::permit::Leave;
+use self::authorization::Leave;
+use self::codec::request_id::{RequestId, RequestIds, X_REQUEST_ID};
+use self::memory_budget::Budget;
 use self::problem::{Code, Problem};
-use self::request_id::{RequestId, RequestIds, X_REQUEST_ID};
 use self::resource::Resource;
-use self::upload::Upload;
+pub(crate) use self::transport::body::ReadLimits;
+use self::transport::body::{Body, Received, SMALL_BYTES};
+use self::transport::incoming_body::Upload;
+use self::transport::timeout_io::Activity;
+pub(crate) use self::transport::timeout_io::Patience;
+use self::v1::page_size::Company;
 use crate::RenderMetrics;
-use crate::directory::Directory;
-use crate::gate::Gate;
+use crate::auth::authorizer::Gate;
+use crate::auth::conn_quota::Places;
+use crate::auth::quota::Spending;
+use crate::dispatch::sender::Sender;
 use crate::metrics::{Metrics, Op, Rejection, Underway};
-use crate::places::Places;
-use crate::quota::Spending;
-use crate::sender::Sender;
+use crate::routing::directory::Directory;
 
 /// Most bytes of a request's line and headers; more is answered with 431. A key may take three times 4 KiB, the bounds of a
 /// scan twice that and its cursor as much again.
@@ -120,7 +100,7 @@ pub(crate) struct Front {
 }
 
 /// A request while it is served.
-struct Exchange<'a> {
+pub(crate) struct Exchange<'a> {
     front: &'a Arc<Front>,
     head: Parts,
     body: RequestBody,
@@ -175,7 +155,7 @@ impl Front {
             budget: Budget::new(bounds.body_bytes),
             scans: Arc::new(Semaphore::new(bounds.scans)),
             company: Arc::new(Company::new(clock::now())),
-            exports: Arc::new(Semaphore::new(export::MOST)),
+            exports: Arc::new(Semaphore::new(v1::export::MOST)),
             watches: Arc::new(Semaphore::new(bounds.watches)),
             feeds: Arc::new(Semaphore::new(MAX_STREAMS)),
             pulse: bounds.pulse,
@@ -252,7 +232,7 @@ impl Exchange<'_> {
         if self.head.method == Method::OPTIONS {
             return resource.options();
         }
-        if !self.head.method.is_safe() && origin::is_foreign(&self.head.headers, &self.head.uri) {
+        if !self.head.method.is_safe() && csrf::is_foreign(&self.head.headers, &self.head.uri) {
             let why = "this request comes from a page of another site";
             return Err(Problem::new(Code::Forbidden, why));
         }
@@ -260,30 +240,30 @@ impl Exchange<'_> {
             self.admit(activity).await?;
         }
         if self.front.gate.is_misnamed(&self.head.headers, &self.head.uri) {
-            return Err(Problem::new(Code::Forbidden, origin::misnamed("advertise")));
+            return Err(Problem::new(Code::Forbidden, csrf::misnamed("advertise")));
         }
         self.underway.op = resource.op(&self.head.method);
         // Headers state conditions on one key alone; bodies have their own.
         if !self.head.method.is_safe() && !matches!(resource, Resource::Key(_)) {
-            kv::refuse_headers(&self.head.headers, &[IF_MATCH, IF_NONE_MATCH])?;
+            v1::kv::refuse_headers(&self.head.headers, &[IF_MATCH, IF_NONE_MATCH])?;
         }
         if matches!(resource, Resource::Key(_) | Resource::Batch | Resource::Txn) {
             self.front.company.note(self.started);
         }
         // What else waits has a place of its own, so that requests for one key need not carry it.
         match resource {
-            Resource::Key(at) => kv::answer(self, at).await,
-            Resource::Explain(at) => Box::pin(explain::answer(self, at)).await,
-            Resource::Keys => Box::pin(scan::answer(self)).await,
-            Resource::Export => Box::pin(export::answer(self)).await,
-            Resource::Batch => Box::pin(batch::answer(self)).await,
-            Resource::Txn => Box::pin(txn::answer(self)).await,
-            Resource::Watch => Box::pin(watch::answer(self)).await,
+            Resource::Key(at) => v1::kv::answer(self, at).await,
+            Resource::Explain(at) => Box::pin(v1::explain::answer(self, at)).await,
+            Resource::Keys => Box::pin(v1::scan::answer(self)).await,
+            Resource::Export => Box::pin(v1::export::answer(self)).await,
+            Resource::Batch => Box::pin(v1::batch::answer(self)).await,
+            Resource::Txn => Box::pin(v1::txn::answer(self)).await,
+            Resource::Watch => Box::pin(v1::watch::answer(self)).await,
             Resource::Health => health::health(self),
             Resource::Ready => health::ready(self),
             Resource::Metrics => health::metrics(self),
             Resource::OpenApi => openapi::answer(self),
-            Resource::Seed(route) => Box::pin(seed::answer(self, route)).await,
+            Resource::Seed(route) => Box::pin(compat::answer(self, route)).await,
             Resource::Nothing => Err(Problem::unknown_path()),
         }
     }
@@ -319,7 +299,7 @@ impl Exchange<'_> {
 
     /// The client's name for its write.
     fn once(&self) -> Result<Option<Once>, Problem> {
-        idempotency::name(&self.head.headers, self.front.idempotency_window_ms)
+        codec::idempotency::name(&self.head.headers, self.front.idempotency_window_ms)
     }
 
     /// Reads and drops a small body that the answer did not depend on, so that the connection can go on. A large one is
@@ -328,7 +308,7 @@ impl Exchange<'_> {
         if let RequestBody::Unread(body) = &mut self.body
             && body.announced.is_some_and(|bytes| bytes <= SMALL_BYTES as u64)
             && !self.head.headers.contains_key(EXPECT)
-            && body::read(body, self.front.read_limits, &self.front.budget)
+            && transport::body::read(body, self.front.read_limits, &self.front.budget)
                 .await
                 .is_ok()
         {
@@ -346,7 +326,7 @@ impl Exchange<'_> {
         match &mut self.body {
             RequestBody::Read | RequestBody::Failed => Ok(Received::nothing()),
             RequestBody::Unread(body) => {
-                let received = body::read(body, limits, &self.front.budget).await;
+                let received = transport::body::read(body, limits, &self.front.budget).await;
                 self.body = if received.is_ok() {
                     RequestBody::Read
                 } else {

@@ -1,5 +1,5 @@
 //! The OpenAPI document of this API, made from the types that parse it and the table of its errors. It is served at
-//! `/openapi.json`, and lies in `docs/api/router.json`, which a test holds to be the same.
+//! `/openapi.json`, and lies in `docs/reference/api/router.json`, which a test holds to be the same.
 //!
 //! The functions here are never called, and the types never made: each carries the description of an operation or of what
 //! it answers.
@@ -15,12 +15,12 @@ use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, ResponseBuilder};
 use utoipa::{Modify, OpenApi, ToSchema};
 
 use super::Exchange;
-use super::batch::BatchRequest;
-use super::body::Body;
-use super::events;
+use super::compat::{JustKey, JustValue, Pair};
 use super::problem::{Code, Problem};
-use super::seed::{JustKey, JustValue, Pair};
-use super::txn::TxnRequest;
+use super::transport::body::Body;
+use super::v1::batch::BatchRequest;
+use super::v1::sse;
+use super::v1::txn::TxnRequest;
 
 /// An error (RFC 9457).
 #[derive(ToSchema)]
@@ -206,7 +206,7 @@ fn txn() {}
     ("after" = Option<String>, Query, description = "The last id that came: goes on behind it"),
     ("Last-Event-ID" = Option<String>, Header, description = "The same, as browsers send it"),
 ), responses((status = 200, description = "Events without end: put, delete and expire, each with an item as its data; and end, with a Problem, when there can't be more",
-    body = String, content_type = "text/event-stream", example = json!(events::EXAMPLE))))]
+    body = String, content_type = "text/event-stream", example = json!(sse::EXAMPLE))))]
 fn watch() {}
 
 #[utoipa::path(get, path = "/health", tag = "process", summary = "The process runs", responses((status = 200, description = "It does", body = Status)))]
@@ -435,20 +435,21 @@ pub(super) fn answer(exchange: &Exchange<'_>) -> Result<Response<Body>, Problem>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::{operations, txn};
+    use crate::http::v1::{operations, txn};
 
-    const COMMITTED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/api/router.json");
+    const COMMITTED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/api/router.json");
 
     #[test]
     fn the_committed_document_is_the_present_one() {
         if std::env::var_os("HOLDFAST_BLESS").is_some() {
-            std::fs::create_dir_all(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/api")).expect("a folder");
+            std::fs::create_dir_all(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/api"))
+                .expect("a folder");
             std::fs::write(COMMITTED, json()).expect("a file");
         }
         let committed = std::fs::read_to_string(COMMITTED).unwrap_or_default();
         assert!(
             committed == json(),
-            "docs/api/router.json is out of date: run `just openapi` and commit it"
+            "docs/reference/api/router.json is out of date: run `just openapi` and commit it"
         );
     }
 

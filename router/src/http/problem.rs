@@ -3,16 +3,16 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use holdfast_common::revision::Revision;
+use holdfast_common::types::revision::Revision;
 use http::header::{ALLOW, CONTENT_TYPE, ETAG, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{Response, StatusCode};
 use serde::Serialize;
 
-use super::body::Body;
-use super::etag;
-use super::request_id::RequestId;
-use crate::retry;
-use crate::sender::Failed;
+use super::codec::etag;
+use super::codec::request_id::RequestId;
+use super::transport::body::Body;
+use crate::dispatch::retry;
+use crate::dispatch::sender::Failed;
 
 /// Seconds after which a client may try again what was turned away for the moment.
 const RETRY_AFTER_SECONDS: u64 = 1;
@@ -310,7 +310,7 @@ struct Object<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::retry::Failure;
+    use crate::dispatch::retry::Failure;
 
     #[test]
     fn names_are_distinct_and_statuses_fit() {

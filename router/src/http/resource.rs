@@ -3,9 +3,10 @@
 use http::header::{ALLOW, HeaderValue};
 use http::{Method, Response, StatusCode};
 
-use super::body::Body;
+use super::compat;
 use super::problem::Problem;
-use super::{explain, export, kv, scan, seed, watch};
+use super::transport::body::Body;
+use super::v1::{explain, export, kv, scan, watch};
 use crate::metrics::Op;
 
 /// What a path names.
@@ -27,7 +28,7 @@ pub(super) enum Resource {
     Metrics,
     OpenApi,
     /// A route of the systems before.
-    Seed(seed::Route),
+    Seed(compat::Route),
     Nothing,
 }
 
@@ -49,7 +50,7 @@ impl Resource {
             "/openapi.json" => Self::OpenApi,
             path if path.starts_with(KEY_PREFIX) => Self::Key(KEY_PREFIX.len()),
             path if path.starts_with(EXPLAIN_PREFIX) => Self::Explain(EXPLAIN_PREFIX.len()),
-            path => seed::Route::at(path).map_or(Self::Nothing, Self::Seed),
+            path => compat::Route::at(path).map_or(Self::Nothing, Self::Seed),
         }
     }
 

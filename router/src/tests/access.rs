@@ -1,14 +1,14 @@
 //! Every right, every operation, every place of a key: against an oracle that is written out. What is refused is refused before
 //! anything reaches a store.
 
-use holdfast_common::access::hash_token;
 use holdfast_common::proto::access::{Credential, Limits, Proof, Right};
+use holdfast_common::security::acl::hash_token;
 use http::Request;
 use http_body_util::Full;
 use serde_json::json;
 
-use super::client::Answer;
-use super::cluster::Fault;
+use super::http_client::Answer;
+use super::mock_cluster::Fault;
 use super::*;
 
 const TOKENS: [(&str, Right, &[&str]); 6] = [
@@ -422,7 +422,7 @@ async fn a_connection_too_many_ends_over_http_2_as_well() {
     let (_cluster, router, mut first) = closed_with(limits).await;
     let read = ask_as(&mut first, "reader", "GET", "/v1/kv/a/k", b"").await;
     assert_eq!(read.status, 404);
-    let mut second = manners::http2(&router).await;
+    let mut second = http_protocol::http2(&router).await;
     let request = Request::get("http://router/v1/kv/a/k")
         .header("authorization", "Bearer reader")
         .body(Full::default())

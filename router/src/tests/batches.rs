@@ -3,8 +3,8 @@
 use holdfast_common::proto::kv;
 use serde_json::{Value, json};
 
-use super::client::Answer;
-use super::cluster::Fault;
+use super::http_client::Answer;
+use super::mock_cluster::Fault;
 use super::*;
 
 pub(super) async fn post(client: &mut Client, path: &str, headers: &[&str], body: &Value) -> Answer {

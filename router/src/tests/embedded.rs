@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use futures::TryStreamExt;
 
-use super::cluster::Fault;
+use super::mock_cluster::Fault;
 use super::*;
 use crate::embedded::{Condition, Consistency, Embedded, Error, Key, Settings, Span, WriteOutcome};
 
 /// One that has the map of `cluster`, with a second for everything.
 async fn join(cluster: &Cluster) -> Embedded {
     let identity = PeerInfo::new(Role::Router, 0, "embedded");
-    let client = net::Client::new(ClientConfig::default(), ClusterIdCell::known(CLUSTER), identity);
+    let client = rpc::Client::new(ClientConfig::default(), ClusterIdCell::known(CLUSTER), identity);
     let map = cluster.map();
     let events = futures::stream::once(async { map }).chain(futures::stream::pending());
     let settings = Settings {

@@ -4,14 +4,14 @@ use std::io::Read;
 
 use bytes::Bytes;
 use flate2::read::GzDecoder;
-use holdfast_common::key::Key;
 use holdfast_common::proto::kv::{Act, Action};
 use holdfast_common::proto::txn::TxnId;
-use holdfast_common::revision::Revision;
+use holdfast_common::types::key::Key;
+use holdfast_common::types::revision::Revision;
 use http::Request;
 
-use super::locks::{start_cut, until};
-use super::unread::{ask, reluctant};
+use super::cross_range_txn::{start_cut, until};
+use super::slow_readers::{ask, reluctant};
 use super::*;
 
 /// Two in each range.

@@ -1,11 +1,11 @@
 //! Stores that move, refuse, fall silent or die, and what a client notices of it: as little as can be, and never a lie.
 
-use holdfast_common::ids::StoreId;
-use holdfast_common::key::Span;
 use holdfast_common::proto::kv;
 use holdfast_common::proto::kv::WriteOutcome;
+use holdfast_common::types::ids::StoreId;
+use holdfast_common::types::key::Span;
 
-use super::cluster::{Fault, descriptor};
+use super::mock_cluster::{Fault, descriptor};
 use super::*;
 
 /// Gives stores little time, so that silence is noticed soon.

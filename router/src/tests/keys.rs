@@ -1,7 +1,7 @@
 //! `/v1/kv/{key}` and the fixed paths, as a client sees them.
 
-use holdfast_common::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use holdfast_common::proto::kv::Mutation;
+use holdfast_common::types::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
 use super::*;
 
@@ -432,7 +432,7 @@ async fn every_answer_names_its_request() {
         .send("GET", "/health", &["x-request-id: no good"], b"")
         .await;
     let fresh = client.get("/health").await;
-    let name = |answer: &client::Answer| answer.header("x-request-id").expect("a name").to_owned();
+    let name = |answer: &http_client::Answer| answer.header("x-request-id").expect("a name").to_owned();
     assert!(name(&odd) != "no good" && name(&odd) != name(&fresh));
 }
 

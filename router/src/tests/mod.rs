@@ -2,47 +2,48 @@
 
 mod access;
 mod batches;
-mod client;
-mod cluster;
-mod cuts;
-mod driver;
+mod compat;
+mod cross_range_txn;
+mod discovery;
 mod embedded;
 mod exports;
 mod faults;
-mod feeds;
-mod honoured;
+mod http2_streams;
+mod http_client;
+mod http_protocol;
 mod keys;
 mod limits;
-mod lock_faults;
-mod locking;
-mod locks;
-mod manners;
-mod maps;
-mod operations;
+mod mock_cluster;
+mod mock_export_snapshot;
+mod mock_feed;
+mod mock_operations;
+mod mock_txn;
+mod parallel_locking;
+mod range_map;
 mod scans;
-mod seeds;
-mod side_by_side;
-mod streams;
+mod slow_readers;
+mod strict_requests;
 mod threads;
-mod unread;
+mod txn_faults;
 mod watch_limits;
-mod watching;
-mod waves;
+mod watches;
+mod write_batching;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use holdfast_common::net::{self, ClientConfig, ClusterIdCell, PeerInfo, Role};
 use holdfast_common::proto::access::{Rules, Told};
 use holdfast_common::proto::placement::MapEvent;
+use holdfast_common::rpc;
+use holdfast_common::rpc::{ClientConfig, ClusterIdCell, PeerInfo, Role};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use self::client::Client;
-use self::cluster::{CLUSTER, Cluster};
+use self::http_client::Client;
+use self::mock_cluster::{CLUSTER, Cluster};
 use crate::{Config, Limits, Router};
 
 /// A router under test. Dropped, it stops.
@@ -78,7 +79,7 @@ impl Running {
             limits,
         };
         let identity = PeerInfo::new(Role::Router, 0, "router-1");
-        let client = net::Client::new(ClientConfig::default(), ClusterIdCell::known(CLUSTER), identity);
+        let client = rpc::Client::new(ClientConfig::default(), ClusterIdCell::known(CLUSTER), identity);
         let events = futures::stream::poll_fn(move |context| events.poll_recv(context)).boxed();
         let (rules, mut told) = mpsc::unbounded_channel();
         rules.send(Told::Rules(Rules::default())).expect("a receiver");

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use holdfast_common::proto::kv;
 use serde_json::{Value, json};
 
-use super::client::Answer;
-use super::cluster::Fault;
+use super::http_client::Answer;
+use super::mock_cluster::Fault;
 use super::*;
 
 const NDJSON: &[&str] = &["accept: application/x-ndjson"];

@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-use holdfast_common::clock;
-use holdfast_common::key::Span;
-use holdfast_common::limits::MAX_VALUE_BYTES;
-use holdfast_common::revision::Revision;
+use holdfast_common::env::clock;
+use holdfast_common::types::key::Span;
+use holdfast_common::types::limits::MAX_VALUE_BYTES;
+use holdfast_common::types::revision::Revision;
 use tokio::sync::Semaphore;
 
-use super::feeds::Feeds;
-use super::watching::{PATIENT, Watcher, start_feeding, until_open};
+use super::mock_feed::Feeds;
+use super::watches::{PATIENT, Watcher, start_feeding, until_open};
 use super::*;
-use crate::directory::Directory;
-use crate::http::budget::Budget;
+use crate::dispatch::sender::Sender;
+use crate::http::memory_budget::Budget;
 use crate::metrics::Metrics;
-use crate::sender::Sender;
+use crate::routing::directory::Directory;
 use crate::watch::{Error, Plan, Watch};
 
 /// Has the watcher leave, and tells where another one goes on: behind its first id.
@@ -98,7 +98,7 @@ async fn no_more_ranges_are_followed_than_there_are_streams_for() {
     let cluster = Cluster::start().await;
     cluster.split("m", 2);
     let identity = PeerInfo::new(Role::Router, 0, "router-1");
-    let client = net::Client::new(ClientConfig::default(), ClusterIdCell::known(CLUSTER), identity);
+    let client = rpc::Client::new(ClientConfig::default(), ClusterIdCell::known(CLUSTER), identity);
     let metrics = Arc::new(Metrics::new());
     let directory = Arc::new(Directory::new(vec![client], metrics.clone()));
     directory.learn_map(cluster.map());

@@ -8,22 +8,24 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures::future::join_all;
-use holdfast_common::clock::{self, Instant};
-use holdfast_common::failpoint::{self, Step};
-use holdfast_common::key::Key;
-use holdfast_common::limits::MAX_TXN_BYTES;
+use holdfast_common::env::clock;
+use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{Committed, Condition, Record};
 use holdfast_common::proto::txn::{LockedKeys, Prepared, TxnId};
+use holdfast_common::testing::failpoint;
+use holdfast_common::testing::failpoint::Step;
+use holdfast_common::types::key::Key;
+use holdfast_common::types::limits::MAX_TXN_BYTES;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::abandoned::{come_back_to, resolve};
-use super::finish::{PATIENCE, release, settle};
-use super::order::{self, Order};
-use super::steps::{self, Lock};
-use super::{Done, Elsewhere, HasRoom, Job};
-use crate::retry::{Code, Failure};
-use crate::sender::{Failed, Sender};
+use super::lock_order::Order;
+use super::lock_resolver::{come_back_to, resolve};
+use super::requests::Lock;
+use super::secondaries::{PATIENCE, release, settle};
+use super::{Done, Elsewhere, HasRoom, Job, lock_order, requests};
+use crate::dispatch::retry::{Code, Failure};
+use crate::dispatch::sender::{Failed, Sender};
 
 /// How long a hurried attempt waits for a lock.
 const PROMPTLY: Duration = Duration::from_secs(2);
@@ -120,7 +122,7 @@ impl<'a> Attempt<'a> {
     pub(super) async fn run(mut self, rest: &mut JoinSet<()>) -> Result<Done, (Next, Failed)> {
         loop {
             let (next, failed) = match self.lock_others().await {
-                Ok(()) => match steps::commit(self.sender, self.job, self.condition()).await {
+                Ok(()) => match requests::commit(self.sender, self.job, self.condition()).await {
                     Ok(committed) => return Ok(self.settle(committed, rest).await),
                     Err(failed) => (after_commit(&failed), failed),
                 },
@@ -153,7 +155,7 @@ impl<'a> Attempt<'a> {
     async fn lock_side_by_side(&mut self) -> Result<Order, Failed> {
         let (sender, job, by) = (self.sender, self.job, self.lock_by());
         let lie_together = |first: &Key, last: &Key| sender.lie_together(first.as_bytes(), last.as_bytes());
-        let parts = order::parts(&job.keys[..self.free], lie_together);
+        let parts = lock_order::parts(&job.keys[..self.free], lie_together);
         if parts.len() < 2 || !sender.transactions().crowd().lets_pass() {
             return Ok(Order::InTurn);
         }
@@ -161,10 +163,10 @@ impl<'a> Attempt<'a> {
         let lock = |part: &Range<usize>| Lock::side_by_side(job, id, &job.keys[part.clone()], unanswered);
         let mut locks: Vec<Lock<'_>> = parts.iter().map(lock).collect();
         let told = join_all(locks.iter_mut().map(|lock| lock.send(sender, by))).await;
-        let locked = order::locked(&told).inspect_err(|_| {
+        let locked = lock_order::locked(&told).inspect_err(|_| {
             sender.transactions().crowd().noticed();
             for (part, told) in parts.iter().zip(&told) {
-                if order::may_be_locked(told) {
+                if lock_order::may_be_locked(told) {
                     self.astray.extend_from_slice(&job.keys[part.clone()]);
                 }
             }
@@ -189,7 +191,7 @@ impl<'a> Attempt<'a> {
         let mut lock = Lock::new(job, self.id, &job.keys[..self.free], self.unanswered);
         let told = lock.send(self.sender, self.lock_by()).await;
         // If nobody knows whether they are locked, they have to be let go.
-        if order::may_be_locked(&told) {
+        if lock_order::may_be_locked(&told) {
             self.free = lock.asked();
         }
         self.learn(lock, told?)
@@ -289,7 +291,7 @@ fn bytes_of(records: &[Option<Record>]) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::revision::Revision;
+    use holdfast_common::types::revision::Revision;
 
     use super::*;
 

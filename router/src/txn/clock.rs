@@ -1,10 +1,10 @@
 //! Ids of transactions: each begins later than all before it, here and wherever this router has heard of one. Pure.
 
 use holdfast_common::proto::txn::TxnId;
-use holdfast_common::revision::Revision;
+use holdfast_common::types::revision::Revision;
 use parking_lot::Mutex;
 
-/// A hybrid logical clock: see [`holdfast_common::revision`].
+/// A hybrid logical clock: see [`holdfast_common::types::revision`].
 #[derive(Debug)]
 pub(super) struct Clock {
     /// The process, by a random number.

@@ -1,4 +1,4 @@
-//! Transactions, over however many ranges hold their keys (`docs/transactions.md`).
+//! Transactions, over however many ranges hold their keys (`docs/internals/transactions.md`).
 //!
 //! Where one range has them all, a transaction is a write like any other. Else the range of the smallest key, the **anchor**, decides. What
 //! lies in other ranges is locked before, and written after that, key by key.
@@ -10,25 +10,25 @@
 //! * `abandoned` deals with locks that others have left behind.
 //! * `clock` gives the ids. Pure.
 
-mod abandoned;
-mod across;
 mod attempt;
 mod clock;
-mod finish;
-mod order;
-mod steps;
+mod coordinator;
+mod lock_order;
+mod lock_resolver;
+mod requests;
+mod secondaries;
 
 use std::collections::BTreeMap;
 
-use holdfast_common::clock::Instant;
-use holdfast_common::key::Key;
+use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{Act, Committed, Condition, Once, Record, Txn};
-use holdfast_common::revision::Revision;
+use holdfast_common::types::key::Key;
+use holdfast_common::types::revision::Revision;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::abandoned::{Transactions, meet, see_to};
-use crate::retry::{Code, Failure};
-use crate::sender::{Failed, Sender};
+pub(crate) use self::lock_resolver::{Transactions, meet, see_to};
+use crate::dispatch::retry::{Code, Failure};
+use crate::dispatch::sender::{Failed, Sender};
 
 /// What became of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,13 +77,13 @@ pub(crate) async fn carry_out(
     {
         return Ok(done);
     }
-    across::carry_out(sender, job, room, Box::new(has_room)).await
+    coordinator::carry_out(sender, job, room, Box::new(has_room)).await
 }
 
 /// Carries it out if one range has all keys. Under a client's name this also tells what became of it before, over however many ranges that
 /// was. None if it did neither.
 async fn at_once(sender: &Sender, job: &Job) -> Result<Option<Done>, Failed> {
-    match steps::commit(sender, job, Condition::None).await {
+    match requests::commit(sender, job, Condition::None).await {
         Ok(committed) => {
             let done = Done::new(&job.txn, &Condition::None, committed, Elsewhere::default());
             Ok(Some(done))
@@ -280,7 +280,7 @@ mod tests {
 
     #[test]
     fn the_smallest_key_is_the_anchor() {
-        let job = Job::new(txn(), None, holdfast_common::clock::now()).expect("keys");
+        let job = Job::new(txn(), None, holdfast_common::env::clock::now()).expect("keys");
         assert_eq!((job.anchor, job.keys.len()), (key("a"), 6));
     }
 }

@@ -1,4 +1,4 @@
-//! Watching keys: what changes in them, told as it changes, wherever their ranges go (`docs/watching.md`).
+//! Watching keys: what changes in them, told as it changes, wherever their ranges go (`docs/internals/watches.md`).
 //!
 //! * `cursor` says how far a client was told, and is what it comes back with. Pure.
 //! * `follow` has a task for each range, which asks its leader, and finds the next one. What it asks for is said by `part`. Pure.
@@ -6,30 +6,30 @@
 //! * `telling` makes of what ranges tell what a client is told. Pure.
 //! * `hidden` says which transactions have hidden watched keys for too long. Pure.
 
+mod backpressure;
+mod blocking_locks;
 mod cursor;
-mod follow;
-mod hidden;
-mod part;
-mod telling;
-mod turn;
+mod emitter;
+mod range_subscriber;
+mod subscription;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_common::clock::Instant;
-use holdfast_common::key::Span;
-use holdfast_common::revision::Revision;
+use holdfast_common::env::clock::Instant;
+use holdfast_common::types::key::Span;
+use holdfast_common::types::revision::Revision;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
+use self::backpressure::{Turn, Turns};
+use self::blocking_locks::Hidden;
 pub(crate) use self::cursor::Cursor;
-use self::follow::{Beginning, Begun, Ended, Follower, Heard, Shared};
-use self::hidden::Hidden;
-use self::part::Part;
-use self::telling::Telling;
-use self::turn::{Turn, Turns};
-use crate::http::budget::Budget;
-use crate::retry::{Code, Failure};
-use crate::sender::{Failed, Sender};
+use self::emitter::Telling;
+use self::range_subscriber::{Beginning, Begun, Ended, Follower, Heard, Shared};
+use self::subscription::Part;
+use crate::dispatch::retry::{Code, Failure};
+use crate::dispatch::sender::{Failed, Sender};
+use crate::http::memory_budget::Budget;
 
 /// Most ranges of a watch when it begins.
 const MAX_RANGES: usize = 256;

@@ -1,8 +1,8 @@
-//! What has changed in a range lately, for those who watch its keys (`docs/watching.md`).
+//! What has changed in a range lately, for those who watch its keys (`docs/internals/watches.md`).
 //!
 //! Each replica of a range that is watched has a [`Feed`]: the last changes, in memory, as it applied them. Whoever asks the range's
-//! leader is told by a [stream] of his own, which reads the feed at its reader's pace. The others remember, too ([`keep`]), so that any of
-//! them can go on when the leader is lost, and tell a leader what it does not remember ([`recall`]). While nobody watches there is nothing but
+//! leader is told by a [stream] of his own, which reads the feed at its reader's pace. The others remember, too ([`followers`]), so that any of
+//! them can go on when the leader is lost, and tell a leader what it does not remember ([`catch_up`]). While nobody watches there is nothing but
 //! a flag, which applying an entry looks at.
 //!
 //! What an entry has changed is found out by a pure function ([`changes`]), and so is what is remembered of it, for how long, and what
@@ -13,37 +13,38 @@
 //! that is applied after the flag was set, and ends its run. Or a reader does, who has set the flag, then had a majority confirm what is committed, and
 //! waited until that was applied: the entry, or run of them, that was under way when he came, and may not have seen the flag, is behind him then.
 
+mod catch_up;
 mod changes;
-mod floors;
+mod compact_revisions;
+mod followers;
 mod history;
-mod keep;
-mod kept;
-mod readers;
-mod recall;
-mod share;
+mod manager;
+mod retention;
 mod stream;
+mod watchers;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use holdfast_common::clock::{self, Instant};
-use holdfast_common::key::Span;
+use holdfast_common::env::clock;
+use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::feed::{Change, FeedRequest, Told};
-use holdfast_common::revision::Revision;
+use holdfast_common::types::key::Span;
+use holdfast_common::types::revision::Revision;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+pub(crate) use self::catch_up::remind;
+pub(crate) use self::followers::run;
 use self::history::{Forgotten, Found, History};
-pub(crate) use self::keep::run;
-pub(crate) use self::kept::Kept;
-use self::readers::Readers;
-pub(crate) use self::recall::remind;
-pub(crate) use self::share::Feeds;
+pub(crate) use self::manager::Feeds;
+pub(crate) use self::retention::Kept;
 pub(crate) use self::stream::serve;
-use crate::apply::{Answer, Applied};
-use crate::command::Command;
-use crate::state::RangeState;
+use self::watchers::Readers;
+use crate::fsm::apply::{Answer, Applied};
+use crate::fsm::command::Command;
+use crate::fsm::state::RangeState;
 
 /// How long changes are remembered after the last reader has left.
 const WANTED: Duration = Duration::from_secs(10 * 60);
@@ -330,5 +331,4 @@ impl Feed {
 }
 
 #[cfg(test)]
-#[path = "feed_test.rs"]
 mod tests;

@@ -7,21 +7,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_common::clock::{self, Instant};
-use holdfast_common::net::{Closed, Reply, StreamReply, TrySendError};
+use holdfast_common::env::clock;
+use holdfast_common::env::clock::Instant;
 use holdfast_common::proto;
 use holdfast_common::proto::feed::{FeedRequest, MAX_HELD, Refused, SIGN_OF_LIFE, Told};
 use holdfast_common::proto::kv;
 use holdfast_common::proto::txn::Holder;
-use holdfast_common::revision::Revision;
+use holdfast_common::rpc::{Closed, Reply, StreamReply, TrySendError};
+use holdfast_common::types::revision::Revision;
 use tokio::sync::Notify;
 
+use super::catch_up::{Recalled, ask_others};
 use super::history::Found;
-use super::recall::{Recalled, ask_others};
 use super::{Feed, NoMore, WANTED};
 use crate::metrics::{self, Cause};
-use crate::read::lease::Lease;
 use crate::replica::Replica;
+use crate::replica::read::lease::Lease;
 use crate::replica::writes::stopping;
 
 /// How long a majority may take to confirm that a replica leads.

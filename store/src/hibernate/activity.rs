@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use holdfast_common::clock::Instant;
+use holdfast_common::env::clock::Instant;
 
 /// How long nothing must have been written before a leader's followers are told what is committed: until then the next entry may tell them. And
 /// how long until they are told again, if one has not answered.
@@ -160,7 +160,7 @@ impl Activity {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::clock;
+    use holdfast_common::env::clock;
 
     use super::*;
 

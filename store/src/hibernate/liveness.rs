@@ -7,8 +7,8 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use holdfast_common::clock::Instant;
-use holdfast_common::ids::StoreId;
+use holdfast_common::env::clock::Instant;
+use holdfast_common::types::ids::StoreId;
 use parking_lot::Mutex;
 
 /// How long a store is watched for nobody.
@@ -162,7 +162,7 @@ impl Liveness {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::clock;
+    use holdfast_common::env::clock;
 
     use super::*;
 

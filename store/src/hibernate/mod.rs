@@ -2,55 +2,56 @@
 //!
 //! A Raft group ticks, and its leader sends heartbeats, for the sake of two things: a lease for the next read, and the news
 //! that the leader is gone. A majority confirms a lease when it is wanted; and that a leader is gone is known when its
-//! *store* is, which one exchange between two stores says for all the ranges that they share. `docs/hibernation.md` tells the
+//! *store* is, which one exchange between two stores says for all the ranges that they share. `docs/internals/hibernation.md` tells the
 //! protocol and what could go wrong with it. In short:
 //!
-//! - a leader that has led undisturbed for some time asks the others to stop their timers ([`settle`]), and stops its own when
+//! - a leader that has led undisturbed for some time asks the others to stop their timers ([`quiesce`]), and stops its own when
 //!   all have agreed; those on a store that does not answer are left behind;
 //! - reads, writes and what their leader sends find sleepers at work; whatever else is asked of a replica, and every other
 //!   Raft message to it, wakes it (`replica::rest`), and so does work that does not get on ([`activity`]);
-//! - leaders that are read from in their sleep do so on the word of their followers' stores ([`support`]);
+//! - leaders that are read from in their sleep do so on the word of their followers' stores ([`store_support`]);
 //! - a store watches the stores that its sleepers rely on, and wakes those whose leader's store is gone or was started
-//!   again ([`watch`], [`liveness`], [`rouse`]), unless it may be this store that is out of order ([`excuses`]). The same watch tells
+//!   again ([`failure_detector`], [`liveness`], [`wake_queue`]), unless it may be this store that is out of order ([`stall_guard`]). The same watch tells
 //!   replicas that are awake, too, that their leader's store is lost (`replica::succession`);
-//! - while too many are awake, all of this is done so that they get fewer ([`crowd`]).
+//! - while too many are awake, all of this is done so that they get fewer ([`overload`]).
 //!
-//! What is decided, is decided by pure functions ([`judge`]). Safety rests on none of this but on [`support`]: terms, logs and
+//! What is decided, is decided by pure functions ([`policy`]). Safety rests on none of this but on [`store_support`]: terms, logs and
 //! leases are what they are, and a lease runs out by the clock whether anybody sleeps or not.
 
 pub(crate) mod activity;
-pub(crate) mod crowd;
-mod excuses;
-pub(crate) mod judge;
+mod failure_detector;
 pub(crate) mod liveness;
-pub(crate) mod pulse;
-pub(crate) mod rouse;
-mod settle;
-pub(crate) mod support;
-mod watch;
+pub(crate) mod overload;
+pub(crate) mod pause_detector;
+pub(crate) mod policy;
+mod quiesce;
+mod stall_guard;
+pub(crate) mod store_support;
+pub(crate) mod wake_queue;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_common::clock::{self, Instant};
-use holdfast_common::ids::StoreId;
-use holdfast_common::net::{self, PeerInfo, Role};
-use holdfast_common::proto;
+use holdfast_common::env::clock;
+use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::hibernation::{HereIAm, MAX_REPLICAS, Sleep, SleepAnswer, Wake};
 use holdfast_common::raft::log::Progress;
+use holdfast_common::rpc::{PeerInfo, Role};
+use holdfast_common::types::ids::StoreId;
+use holdfast_common::{proto, rpc};
 use tokio_util::sync::CancellationToken;
 
-use self::crowd::Crowd;
 use self::liveness::Liveness;
-use self::pulse::Pulse;
-use self::support::Supports;
+use self::overload::Crowd;
+use self::pause_detector::Pulse;
+use self::store_support::Supports;
 use crate::host::Host;
 use crate::metrics::Cause;
 
 /// For how long the disk may hold the log up before this store counts as lost. Disks that take some seconds now and then are not rare:
-/// what is led here is better off with that than with thousands of elections. What is written to [leaves sooner](crate::slow_disk).
+/// what is led here is better off with that than with thousands of elections. What is written to [leaves sooner](crate::health::slow_disk).
 const MAX_HOLD_UP: Duration = Duration::from_secs(10);
 
 /// What all replicas of a store share of it.
@@ -94,15 +95,15 @@ impl Dormitory {
 pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
     let settle = async {
         if let Some(after) = host.site.dormitory.after {
-            settle::run(&host, after).await;
+            quiesce::run(&host, after).await;
         }
     };
-    let both = async { tokio::join!(settle, watch::run(&host)) };
+    let both = async { tokio::join!(settle, failure_detector::run(&host)) };
     shutdown.run_until_cancelled(both).await;
 }
 
 /// The incarnation in which `store` answered, if it did and is the one that was asked.
-pub(crate) fn incarnation(store: StoreId, answer: Result<Bytes, net::Error>) -> Option<u64> {
+pub(crate) fn incarnation(store: StoreId, answer: Result<Bytes, rpc::Error>) -> Option<u64> {
     let here = proto::decode::<HereIAm>(&answer.ok()?).ok()?;
     (here.store == store).then_some(here.incarnation)
 }

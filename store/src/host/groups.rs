@@ -3,16 +3,16 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use holdfast_common::clock;
-use holdfast_common::ids::{RangeId, ReplicaId};
+use holdfast_common::env::clock;
 use holdfast_common::proto::raft::SnapshotHeader;
 use holdfast_common::raft::network::{Groups, Leader};
 use holdfast_common::raft::types::Raft;
+use holdfast_common::types::ids::{RangeId, ReplicaId};
 use tokio::sync::Notify;
 
 use super::Host;
-use crate::machine::RangeMachine;
-use crate::snapshot;
+use crate::fsm::snapshot;
+use crate::fsm::state_machine::RangeMachine;
 
 impl Groups<RangeMachine> for Host {
     fn raft(

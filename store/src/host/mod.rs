@@ -6,42 +6,43 @@
 //! leaves a tombstone. Whoever changes what runs of a range holds that range's *turn*, so a
 //! split that is applied and an order that arrives never cross.
 
-mod births;
-mod effects;
-pub(crate) mod grace;
+mod create_replica;
 mod groups;
-mod recovery;
-mod roster;
-mod takeover;
+mod range_host;
+mod replica_map;
+mod subsume;
+mod unsafe_recovery;
+pub(crate) mod vote_embargo;
 
 use std::sync::{Arc, Weak};
 
 use dashmap::DashMap;
 use futures::{StreamExt, TryStreamExt, stream};
-use holdfast_common::clock::{self, Instant};
-use holdfast_common::ids::{RangeId, ReplicaId};
+use holdfast_common::env::clock;
+use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::placement::StepError;
 use holdfast_common::raft::log::LogEngine;
 use holdfast_common::raft::network::{CanDelayCommit, Outbound, RaftTimings};
 use holdfast_common::raft::types::{Raft, TypeConfig};
+use holdfast_common::types::ids::{RangeId, ReplicaId};
 use openraft::errors::RaftError;
 use openraft::{Config, ConfigError};
 use tokio::sync::{Mutex, Notify, OwnedMutexGuard};
 use tokio_util::task::TaskTracker;
 
-pub(crate) use self::births::Births;
-use self::effects::Effects;
-use self::roster::Roster;
-use self::takeover::Ended;
-use crate::command;
-use crate::destroy;
-use crate::ledger::Ledger;
-use crate::machine::{OpenError, RangeHost, RangeMachine, birth_log_id};
-use crate::read::lease::Voting;
-use crate::replica::{Group, Replica, retention};
-use crate::site::Site;
-use crate::startup::Found;
-use crate::state::Identity;
+pub(crate) use self::create_replica::Births;
+use self::range_host::Effects;
+use self::replica_map::Roster;
+use self::subsume::Ended;
+use crate::fsm::command;
+use crate::fsm::state::Identity;
+use crate::fsm::state_machine::{OpenError, RangeHost, RangeMachine, birth_log_id};
+use crate::lifecycle::destroy;
+use crate::lifecycle::local_state::Ledger;
+use crate::lifecycle::startup::Found;
+use crate::replica::context::Site;
+use crate::replica::read::lease::Voting;
+use crate::replica::{Group, Replica, log_retention};
 
 /// Groups that are opened, or shut down, at a time.
 const AT_A_TIME: usize = 16;
@@ -57,7 +58,7 @@ pub enum Error {
     Log(#[from] holdfast_common::raft::log::Error),
     /// The engine failed.
     #[error(transparent)]
-    Engine(#[from] crate::engine::Error),
+    Engine(#[from] crate::storage::engine::Error),
     /// Its group does not start.
     #[error("the Raft group of range {range} does not start: {error}")]
     Group {
@@ -123,7 +124,7 @@ impl Host {
             enable_elect: false,
             enable_tick: false,
             quorum_loss_probe_interval: None,
-            ..retention::by_owner(timings.config()?)
+            ..log_retention::by_owner(timings.config()?)
         };
         let grace_ends = site.started + site.grace;
         let births = Births::new(log.clone());

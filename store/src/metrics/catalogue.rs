@@ -2,7 +2,7 @@
 
 use holdfast_common::telemetry::catalogue::{Label, Metric};
 
-use super::check::CHECKS;
+use super::consistency_check::CHECKS;
 use super::hibernation::{CAUSES, SLEEPERS};
 use super::{CACHES, ELECTIONS, MERGES, OPS, OUTCOMES, PATHS, PROPOSALS, ROLES, SPLITS, STALLS, STATES};
 

@@ -1,10 +1,10 @@
 //! Whether a request may go on at this replica: pure checks of what it names against what the replica holds.
 
-use holdfast_common::key::Span;
 use holdfast_common::proto::kv::Target;
-use holdfast_common::range::Descriptor;
+use holdfast_common::types::key::Span;
+use holdfast_common::types::range::Descriptor;
 
-use crate::transactions::Locks;
+use crate::fsm::transactions::Locks;
 
 /// What a request for a key has to know of the range when it goes on.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,8 +56,8 @@ fn bounds(descriptor: &Descriptor, target: Target) -> Result<(), Refusal> {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::ids::RangeId;
-    use holdfast_common::range::Epoch;
+    use holdfast_common::types::ids::RangeId;
+    use holdfast_common::types::range::Epoch;
 
     use super::*;
 

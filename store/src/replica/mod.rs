@@ -1,68 +1,75 @@
 //! One replica of one range: what the host keeps for it beside its Raft group.
 //!
 //! A replica answers three questions for the request paths: what is the range ([`SharedRange`], as applied), may I speak
-//! for it (`standing`, `confirm`), and who may instead ([`reception`]). [`writes`] is the way of writes into the log, `read`
+//! for it (`standing`, `confirm`), and who may instead ([`dispatch`]). [`writes`] is the way of writes into the log, `read`
 //! that of reads around it.
 
+pub(crate) mod addresses;
 pub(crate) mod admission;
-mod bounds;
-mod compaction;
-pub(crate) mod fence;
-pub(crate) mod freshness;
-pub(crate) mod held;
-pub(crate) mod meetings;
-pub(crate) mod queue;
-mod reception;
-mod rest;
-mod restraint;
-pub(crate) mod retention;
-mod room;
-mod silence;
-mod succession;
-mod support;
-mod ticks;
-mod watch;
+mod campaign_gate;
+mod check_quorum;
+pub(crate) mod context;
+mod disk_full_peers;
+mod dispatch;
+mod epoch_check;
+mod failover;
+pub(crate) mod flow;
+mod fortification;
+mod hibernate_state;
+pub(crate) mod load;
+pub(crate) mod lock_conflicts;
+pub(crate) mod log_retention;
+mod log_truncation;
+mod monitor;
+pub(crate) mod proposal_queue;
+pub(crate) mod range_index;
+pub(crate) mod read;
+pub(crate) mod split_fence;
+pub(crate) mod stale_read;
+mod timers;
+pub(crate) mod write_barrier;
 pub(crate) mod writes;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use holdfast_common::clock::{self, Instant};
-use holdfast_common::ids::{RangeId, ReplicaId};
+use holdfast_common::env::clock;
+use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv;
+use holdfast_common::raft::fortification::Pledge;
 use holdfast_common::raft::network::{Horizon, Hush, PausedFollowers};
-use holdfast_common::raft::pledge::Pledge;
 use holdfast_common::raft::types::{Membership, Raft, StoredMembership, TypeConfig};
-use holdfast_common::range::Descriptor;
-use openraft::RaftMetrics;
+use holdfast_common::types::ids::{RangeId, ReplicaId};
+use holdfast_common::types::range::Descriptor;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::vote::RaftLeaderId;
-use openraft::{Instant as _, ReadPolicy};
+use openraft::{Instant as _, RaftMetrics, ReadPolicy};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::fence::Fence;
-use self::freshness::Freshness;
-use self::held::Writes;
-use self::rest::Rest;
-use self::restraint::Restraint;
-use self::retention::Retention;
-use self::succession::Succession;
-use self::support::Supporters;
-use self::ticks::Ticks;
+use self::campaign_gate::Restraint;
+use self::context::Site;
+use self::failover::Succession;
+use self::fortification::Supporters;
+use self::hibernate_state::Rest;
+use self::load::Meter;
+use self::log_retention::Retention;
+use self::read::lease;
+use self::read::lease::{Lease, Standing, Voting};
+use self::read::read_index::ReadRounds;
+use self::split_fence::Fence;
+use self::stale_read::Freshness;
+use self::timers::Ticks;
+use self::write_barrier::Writes;
 use self::writes::stopping;
-use crate::engine;
 use crate::failpoint;
-use crate::load::Meter;
-use crate::machine::RangeMachine;
-use crate::read::index::ReadRounds;
-use crate::read::lease::{self, Lease, Standing, Voting};
-use crate::shared::SharedRange;
-use crate::site::Site;
+use crate::fsm::applied_state::SharedRange;
+use crate::fsm::state_machine::RangeMachine;
+use crate::storage::engine;
 
 /// What a leader knows of one other replica of its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -186,7 +193,7 @@ impl Replica {
             stopped: CancellationToken::new(),
             site,
         });
-        tokio::spawn(watch::run(replica.clone()));
+        tokio::spawn(monitor::run(replica.clone()));
         replica
     }
 

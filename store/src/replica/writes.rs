@@ -15,25 +15,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use holdfast_common::clock::{self, Instant};
-use holdfast_common::limits::MAX_ENTRY_BYTES;
-use holdfast_common::net::Reply;
+use holdfast_common::env::clock;
+use holdfast_common::env::clock::Instant;
 use holdfast_common::proto;
 use holdfast_common::proto::kv::{Act, Error, ExplainedWrite, Mutation, WriteOutcome};
 use holdfast_common::proto::txn::TxnStep;
 use holdfast_common::raft::types::{Callback, Command as Encoded, Told, TypeConfig};
-use holdfast_common::revision::Revision;
+use holdfast_common::rpc::Reply;
+use holdfast_common::types::limits::MAX_ENTRY_BYTES;
+use holdfast_common::types::revision::Revision;
 use openraft::errors::{ClientWriteError, ForwardReason, LinearizableReadError, RaftError};
 use openraft::raft::ClientWriteResult;
 use openraft::raft::linearizable_read::LinearizerOption;
 use tokio::task::unconstrained;
 
 use super::Replica;
-use super::queue::Full;
-use crate::command::{Write, encode_writes};
+use super::proposal_queue::Full;
 use crate::failpoint;
-use crate::memory::Held;
+use crate::fsm::command::{Write, encode_writes};
 use crate::metrics::{self, Op, Outcome, Proposed};
+use crate::server::memory::Held;
 
 /// When a writer that was turned away for too much waiting may come again, milliseconds.
 const BUSY_RETRY_MS: u32 = 20;

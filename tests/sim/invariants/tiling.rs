@@ -2,7 +2,7 @@
 
 use holdfast_tests::check_tiling;
 
-use crate::director::Told;
+use crate::scenario::Told;
 
 /// What speaks against it.
 pub(crate) fn violations(told: &Told) -> Option<String> {

@@ -3,21 +3,21 @@
 //! A transfer depends on the revisions of both accounts and leaves its name in both. So what clients were told decides whether every
 //! transaction was seen whole or not at all, by everybody, from one moment on: see [`Statement::violations`].
 
-mod statement;
-mod teller;
+mod checker;
+mod client;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
+pub use checker::Statement;
+use client::Teller;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::history::Micros;
-use crate::load::{LETTERS, account};
-pub use statement::Statement;
-use teller::Teller;
+use crate::workload::{LETTERS, account};
 
 /// Accounts under each letter: some transfers stay within a range.
 const PER_LETTER: usize = 2;

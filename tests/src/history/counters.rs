@@ -50,9 +50,10 @@ pub fn check(events: &[Event]) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::history::stories::{cas, put, read, refused};
     use Outcome::{Done, Maybe, Refused};
+
+    use super::*;
+    use crate::history::fixtures::{cas, put, read, refused};
 
     #[test]
     fn a_count_within_what_is_known_is_accepted() {

@@ -16,13 +16,12 @@ pub mod search;
 pub mod watches;
 
 #[cfg(test)]
-pub(crate) mod stories;
+pub(crate) mod fixtures;
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-
 use watches::Watch;
 
 /// Microseconds on the one clock of the process that recorded the history.

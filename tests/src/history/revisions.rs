@@ -276,9 +276,10 @@ fn check_time(mut placed: Vec<Placed>, wrong: &mut Vec<String>) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::history::stories::{cas, delete, lend, put, read, refused, write};
     use Outcome::{Done, Failed, Maybe, Refused};
+
+    use super::*;
+    use crate::history::fixtures::{cas, delete, lend, put, read, refused, write};
 
     #[test]
     fn what_a_linearizable_register_does_is_accepted() {

@@ -88,7 +88,7 @@ pub fn check_members(events: &[Event], pages: &[Page]) -> Vec<(String, String)> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::stories::write;
+    use crate::history::fixtures::write;
     use crate::history::{History, Version};
 
     fn page(start: Micros, end: Micros, keys: &[&str]) -> Page {

@@ -1,37 +1,37 @@
 //! Clusters of real processes, started by `holdfast up`, written to, killed and started again.
 
-mod check;
+mod authorization;
+mod bank;
+mod chaos;
 mod client;
-mod counting;
-mod damage;
-mod driver;
-mod edges;
-mod exposed;
-mod forgotten;
-mod growing;
+mod compat;
+mod consistency_check;
+mod consistent_export;
+mod corruption;
+mod credential_rotation;
+mod edge_cases;
+mod exactly_once;
 mod hibernation;
+mod hot_ranges;
+#[cfg(target_os = "linux")]
+mod huge_pages;
 mod import_export;
 mod kill;
 mod launcher;
-mod load;
+mod live_corruption;
 mod membership;
 mod merge;
 mod metrics;
-mod moments;
-mod motion;
 mod operations;
-#[cfg(target_os = "linux")]
-mod pages;
-mod placing;
-mod recovery;
-mod refusals;
-mod rights;
-mod secured;
-mod seeds;
-mod told;
-mod transfers;
-mod underneath;
-mod watching;
+mod placement_data_loss;
+mod placement_failover;
+mod placement_scale_out;
+mod plaintext;
+mod scheduling;
+mod startup_checks;
+mod status;
+mod unsafe_recovery;
+mod watch;
 
 use anyhow::Context;
 use holdfast_tests::{Cluster, Options};

@@ -12,8 +12,8 @@ use reqwest::{Method, header};
 use tokio::runtime::Builder;
 use tokio::task::JoinHandle;
 
-use crate::filling::fill;
 use crate::memory::Memories;
+use crate::preload::fill;
 use crate::probe::{Foreground, Latencies};
 use crate::{cluster, length};
 

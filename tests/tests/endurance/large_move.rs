@@ -6,8 +6,8 @@ use anyhow::{Context, ensure};
 use reqwest::Method;
 use serde_json::json;
 
-use crate::filling::fill;
 use crate::memory::Memory;
+use crate::preload::fill;
 use crate::probe::{Foreground, Latencies};
 use crate::{MINUTE, cluster};
 

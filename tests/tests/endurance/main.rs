@@ -3,26 +3,26 @@
 //! Each test fails when a promise is broken, and prints what it measured. They take too long for every change. The loiterers, the overload, the outage,
 //! the ingest and fairness last `HOLDFAST_SECONDS` if that is given.
 
-mod comeback;
+mod catch_up;
 mod decommission;
 mod failover;
 mod fairness;
-mod filling;
-mod growth;
 mod hot;
 mod idle;
 mod ingest;
 mod large_move;
-mod loiterers;
 mod memory;
 mod merging;
 mod outage;
 mod overload;
+mod preload;
 mod probe;
 mod restart;
 mod rolling;
+mod scale_out;
 mod scan;
 mod slow_disk;
+mod slowloris;
 mod steady;
 
 use std::time::{Duration, Instant};

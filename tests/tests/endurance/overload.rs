@@ -1,12 +1,11 @@
 //! Far more writes than the cluster does, with 512 MiB for each of its processes.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
+use std::{fmt, fs};
 
 use anyhow::{Context, ensure};
 use holdfast_tests::{Client, Cluster, Options};

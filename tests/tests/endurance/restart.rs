@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 
-use crate::filling::fill;
+use crate::preload::fill;
 use crate::probe::Foreground;
 use crate::{MINUTE, cluster, cut, start};
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use holdfast_tests::site::{Sync, Tracer};
+use holdfast_tests::netns_cluster::{Sync, Tracer};
 
 use crate::probe::EachSecond;
 use crate::steady::{RANGES, start};

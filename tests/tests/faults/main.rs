@@ -11,10 +11,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::Parser;
-use holdfast_tests::load::Clocks;
 use holdfast_tests::nemesis::{Cut, Fault, Planned, Victim, schedule};
-use holdfast_tests::site::{Plan, Site, network};
-
+use holdfast_tests::netns_cluster::{Plan, Site, network};
+use holdfast_tests::workload::Clocks;
 use round::{Report, Round};
 
 /// The `holdfast` under test.

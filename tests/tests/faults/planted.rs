@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use clap::ValueEnum;
-use holdfast_tests::load::Clocks;
 use holdfast_tests::nemesis::{Cut, Fault, Planned, Victim};
-use holdfast_tests::site::{Plan, Site};
+use holdfast_tests::netns_cluster::{Plan, Site};
+use holdfast_tests::workload::Clocks;
 
 use crate::round::Round;
 use crate::{PROGRAM, directory};

@@ -7,15 +7,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
-use holdfast_tests::healing;
 use holdfast_tests::history::watches::{self, Watch};
 use holdfast_tests::history::{self, Act, History, Outcome};
-use holdfast_tests::load::{Clocks, Load, Recorded};
-use holdfast_tests::nemesis::changes::{self, Made};
-use holdfast_tests::nemesis::{Nemesis, Planned, Summary};
-use holdfast_tests::site::Site;
-
-use holdfast_tests::replicas;
+use holdfast_tests::nemesis::admin_ops::Made;
+use holdfast_tests::nemesis::{Nemesis, Planned, Summary, admin_ops};
+use holdfast_tests::netns_cluster::Site;
+use holdfast_tests::workload::{Clocks, Load, Recorded};
+use holdfast_tests::{liveness, replica_check};
 
 /// Clients: two groups that share keys.
 const CLIENTS: usize = 16;
@@ -80,16 +78,16 @@ impl Round<'_> {
         }
         load.progress(100, Duration::from_secs(30)).await?;
         let stop = Arc::new(AtomicBool::new(!self.changes));
-        let changing = tokio::spawn(changes::make(site.admins(), self.seed, stop.clone()));
+        let changing = tokio::spawn(admin_ops::make(site.admins(), self.seed, stop.clone()));
         let performed = Nemesis::new(site)
             .run(self.faults, |what| println!("{what}"))
             .await;
         stop.store(true, Ordering::Relaxed);
-        let recovered = healing::writable(&site.routers()).await;
+        let recovered = liveness::writable(&site.routers()).await;
         report.changes = changing.await?;
-        let replicated = healing::replicated(&site.admin()).await;
+        let replicated = liveness::replicated(&site.admin()).await;
         let mut stopped = load.stop().await?;
-        let compared = replicas::read_each(&site.admin(), &mut stopped).await;
+        let compared = replica_check::read_each(&site.admin(), &mut stopped).await;
         stopped.hear_out().await;
         // What was recorded is checked whatever else went wrong.
         self.check(site, stopped.recorded(), report)?;

@@ -1,6 +1,7 @@
 //! JSON requests to a cluster's HTTP interfaces, for setting it up.
 
-use std::{net::SocketAddr, time::Duration};
+use std::net::SocketAddr;
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use holdfast_bench::http::{Connection, Endpoint};

@@ -1,15 +1,16 @@
 //! Throughput and p99 of every case, in multiples of the other system's, as a picture.
 
-use std::{ops::Range, path::Path};
+use std::ops::Range;
+use std::path::Path;
 
 use anyhow::anyhow;
-use plotters::{
-    coord::Shift,
-    prelude::*,
-    style::text_anchor::{HPos, Pos, VPos},
-};
+use plotters::coord::Shift;
+use plotters::prelude::*;
+use plotters::style::text_anchor::{HPos, Pos, VPos};
 
-use crate::{report, results::Results, rounds::System};
+use crate::report;
+use crate::results::Results;
+use crate::rounds::System;
 
 /// Pixels.
 const WIDTH: u32 = 960;

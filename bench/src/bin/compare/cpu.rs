@@ -1,6 +1,8 @@
 //! Processor time: by process, from `/proc/PID/stat`, and of the whole machine, from `/proc/stat`.
 
-use std::{collections::BTreeMap, fs, io, time::Duration};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use std::{fs, io};
 
 use anyhow::Context;
 

@@ -1,20 +1,17 @@
 //! Three etcd members on this machine, with etcd's own defaults and every write synced.
 
-use std::{
-    path::Path,
-    process::Command,
-    time::{Duration, Instant},
-};
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use holdfast_bench::{Target, etcd::Endpoint};
+use holdfast_bench::Target;
+use holdfast_bench::etcd::Endpoint;
 
-use crate::{
-    cpu::Processes,
-    fleet::Fleet,
-    ports,
-    rounds::{Contender, System},
-};
+use crate::cpu::Processes;
+use crate::ports;
+use crate::rounds::{Contender, System};
+use crate::supervisor::Fleet;
 
 const MEMBERS: usize = 3;
 /// How long the members may take to elect a leader.

@@ -1,25 +1,21 @@
 //! A local Holdfast cluster through its own launcher, split into ranges with their leaders spread over the stores.
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    net::{Ipv4Addr, SocketAddr},
-    path::{Path, PathBuf},
-    process::Command,
-    time::{Duration, Instant},
-};
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use holdfast_bench::{Key, KeySpace, Membership, Target};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::{
-    admin::Admin,
-    cpu::Processes,
-    fleet::Fleet,
-    rounds::{Contender, System},
-};
+use crate::admin::Admin;
+use crate::cpu::Processes;
+use crate::rounds::{Contender, System};
+use crate::supervisor::Fleet;
 
 /// How long the cluster may take until its router is ready, and its ranges to settle.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,6 +1,9 @@
 //! What the comparison ran on: figures mean little without it, least of all those of the disk.
 
-use std::{fmt, fs, io::Write, path::Path, time::Instant};
+use std::io::Write;
+use std::path::Path;
+use std::time::Instant;
+use std::{fmt, fs};
 
 use serde::{Deserialize, Serialize};
 

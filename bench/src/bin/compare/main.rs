@@ -6,7 +6,7 @@
 //! turns who goes first so that a machine that slows down or warms up does not favour either. Whatever way the program ends,
 //! it stops all that it started and removes the scratch directory.
 //!
-//! * [`fleet`]: the processes started, and their end.
+//! * [`supervisor`]: the processes started, and their end.
 //! * [`binaries`]: where the two systems' programs are found.
 //! * [`etcd_cluster`], [`holdfast_cluster`] (through [`admin`]): how each is started and made ready.
 //! * [`rounds`]: the measuring; [`cpu`]: processor time by process.
@@ -20,7 +20,6 @@ mod binaries;
 mod chart;
 mod cpu;
 mod etcd_cluster;
-mod fleet;
 mod holdfast_cluster;
 mod host;
 mod ports;
@@ -28,27 +27,24 @@ mod report;
 mod results;
 mod rounds;
 mod summary;
+mod supervisor;
 
-use std::{
-    path::{Path, PathBuf},
-    process::ExitCode,
-    time::Duration,
-};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::bail;
 use clap::{Parser, Subcommand};
 use holdfast_bench::{Kind, Workload, load};
 
-use crate::{
-    etcd_cluster::EtcdCluster,
-    fleet::Fleet,
-    holdfast_cluster::HoldfastCluster,
-    host::Host,
-    report::Report,
-    results::{Results, USUAL_VALUE_BYTES},
-    rounds::{Contender, System},
-    summary::Summary,
-};
+use crate::etcd_cluster::EtcdCluster;
+use crate::holdfast_cluster::HoldfastCluster;
+use crate::host::Host;
+use crate::report::Report;
+use crate::results::{Results, USUAL_VALUE_BYTES};
+use crate::rounds::{Contender, System};
+use crate::summary::Summary;
+use crate::supervisor::Fleet;
 
 /// Measure Holdfast and etcd, or two builds of Holdfast, side by side
 #[derive(Parser)]

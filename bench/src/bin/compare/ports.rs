@@ -1,9 +1,7 @@
 //! Free loopback ports. Nothing reserves them from other programs: one may take a port between finding and use, and the start fails.
 
-use std::{
-    io,
-    net::{Ipv4Addr, TcpListener},
-};
+use std::io;
+use std::net::{Ipv4Addr, TcpListener};
 
 /// As many free ports as asked, each chosen by the system.
 pub(crate) fn free(count: usize) -> io::Result<Vec<u16>> {

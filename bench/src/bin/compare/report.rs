@@ -3,14 +3,13 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use comfy_table::{Table, presets::ASCII_MARKDOWN};
+use comfy_table::Table;
+use comfy_table::presets::ASCII_MARKDOWN;
 
-use crate::{
-    chart,
-    results::Results,
-    rounds::System,
-    summary::{Case, Side, Summary},
-};
+use crate::chart;
+use crate::results::Results;
+use crate::rounds::System;
+use crate::summary::{Case, Side, Summary};
 
 /// Print results as a Markdown table, and draw them
 #[derive(Args)]
@@ -152,7 +151,8 @@ fn costs(side: &Side) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{host::Host, summary::tests::run};
+    use crate::host::Host;
+    use crate::summary::tests::run;
 
     #[test]
     fn thousands_are_set_apart() {

@@ -1,11 +1,15 @@
 //! What a comparison leaves in a file: enough to say later what was measured, when, and on what.
 
-use std::{fs, path::Path, process::Command};
+use std::fs;
+use std::path::Path;
+use std::process::Command;
 
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
 
-use crate::{host::Host, rounds::Run, summary::Summary};
+use crate::host::Host;
+use crate::rounds::Run;
+use crate::summary::Summary;
 
 /// The length of values where nothing else is said.
 pub(crate) const USUAL_VALUE_BYTES: usize = 128;

@@ -1,17 +1,13 @@
 //! The measuring: every case on every system, round after round.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use holdfast_bench::{Report, Target, Workload, run as run_load};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    cpu::{Processes, Usage, used_by_machine, used_by_self},
-    fleet::Fleet,
-};
+use crate::cpu::{Processes, Usage, used_by_machine, used_by_self};
+use crate::supervisor::Fleet;
 
 /// The systems compared.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, clap::ValueEnum)]

@@ -12,9 +12,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 
-use crate::raft::types::{Entry, Payload};
-
 use super::records;
+use crate::raft::types::{Entry, Payload};
 
 /// What an entry costs besides its encoded bytes.
 const ENTRY_OVERHEAD_BYTES: usize = size_of::<Cached>() + 64;

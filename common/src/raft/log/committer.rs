@@ -16,18 +16,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use tokio::runtime::Handle;
 
-use crate::clock;
-use crate::failpoint::{self, Step};
-use crate::raft::journal::{Acknowledged, SEAL_KEY, Seal};
-
+use super::compaction_filter::SweepOrder;
+use super::completions::News;
 use super::database::{Database, KEYSPACES, Row, Space};
 use super::error::Error;
 use super::health::Health;
 use super::keys::{self, GroupId};
 use super::metrics::Metrics;
-use super::news::News;
 use super::queue::{Queue, Taken, Write};
-use super::sweep::SweepOrder;
+use crate::env::clock;
+use crate::storage::wal::{Acknowledged, SEAL_KEY, Seal};
+use crate::testing::failpoint;
+use crate::testing::failpoint::Step;
 
 /// How long a simulated disk takes to sync, at least; at most twice as long.
 #[cfg(feature = "simulation")]
@@ -189,7 +189,7 @@ impl Committer {
     /// The rows that every batch carries for its own sake, one in each keyspace.
     ///
     /// fjall uses the newest row in a keyspace's SSTs to decide which WAL files to delete and where
-    /// replay starts. Compactions [drop](super::sweep) entries but keep the pulse row; without it a
+    /// replay starts. Compactions [drop](super::compaction_filter) entries but keep the pulse row; without it a
     /// restart would bring the entries back, even those of a dropped group. The row also sorts
     /// before all entries, so the SSTs of a single group overlap and get compacted.
     fn seal(&self, commit: u64) -> [Row; KEYSPACES] {

@@ -8,13 +8,13 @@ use bytes::Bytes;
 use fjall::PersistMode;
 use fjall::util::prefix_to_range;
 
-use crate::raft::journal::OpenError;
-use crate::raft::lsm::{self, Change, GarbageFilter};
-
 use super::Options;
+use super::compaction_filter::Garbage;
 use super::error::Error;
 use super::keys::{self, GroupId};
-use super::sweep::Garbage;
+use crate::storage::lsm;
+use crate::storage::lsm::{Change, GarbageFilter};
+use crate::storage::wal::OpenError;
 
 /// How many keyspaces there are.
 pub(super) const KEYSPACES: usize = 2;

@@ -3,7 +3,7 @@
 use std::io;
 
 use super::keys::GroupId;
-use crate::raft::journal;
+use crate::storage::wal;
 
 /// Why an operation on the log failed. After [`Error::Failed`] nothing will ever succeed again: the process must exit.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -58,7 +58,7 @@ impl Error {
 
 impl From<fjall::Error> for Error {
     fn from(error: fjall::Error) -> Self {
-        match journal::is_damage(&error) {
+        match wal::is_damage(&error) {
             true => Self::Damaged(error.to_string()),
             false => Self::Failed(error.to_string()),
         }

@@ -4,7 +4,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::Path;
 
-use crate::raft::journal::OpenError;
+use crate::storage::wal::OpenError;
 
 /// Its name in the directory.
 const FILE: &str = "FORMAT";

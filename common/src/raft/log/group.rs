@@ -6,24 +6,22 @@ use std::ops::{Bound, Range, RangeBounds, RangeInclusive};
 use std::sync::Arc;
 
 use futures::Stream;
-use openraft::storage::LeaderBoundedStreamError;
-use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use openraft::storage::{IOFlushed, LeaderBoundedStreamError, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio_util::task::TaskTracker;
 
-use crate::clock;
-use crate::raft::pledge::Pledge;
-use crate::raft::types::{Entry, LeaderId, LogId, TypeConfig, Vote};
-
+use super::compaction_filter::SweepOrder;
 use super::error::Error;
 use super::keys::GroupId;
 use super::queue::{Done, Write};
 use super::reader::EntryStream;
 use super::state::{State, Stored};
-use super::sweep::SweepOrder;
 use super::{Committing, Shared};
+use crate::env::clock;
+use crate::raft::fortification::Pledge;
+use crate::raft::types::{Entry, LeaderId, LogId, TypeConfig, Vote};
 
 /// Most bytes of entries that one read for replication returns, unless a single entry is larger.
 pub(super) const MAX_READ_BYTES: usize = 1024 * 1024;
@@ -183,7 +181,7 @@ impl RaftLogReader<TypeConfig> for GroupLog {
     }
 }
 
-/// A log whose [leaders](super::leaders) are not noted: openraft searches its entries for them.
+/// A log whose [leaders](super::term_index) are not noted: openraft searches its entries for them.
 struct Unnoted(GroupLog);
 
 impl RaftLogReader<TypeConfig> for Unnoted {

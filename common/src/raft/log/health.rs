@@ -4,8 +4,8 @@ use std::sync::OnceLock;
 
 use tokio::sync::watch;
 
+use super::disk_stall::Progress;
 use super::error::Error;
-use super::progress::Progress;
 
 /// The first failure, once there is one, and whether the log gets on until then.
 pub(super) struct Health {

@@ -2,19 +2,19 @@
 //!
 //! | keyspace | key | value ([`records`](super::records)) |
 //! |---|---|---|
-//! | `raft` | `"\0seal"` | [`Seal`](crate::raft::journal::Seal) of the last batch |
+//! | `raft` | `"\0seal"` | [`Seal`](crate::storage::wal::Seal) of the last batch |
 //! | `raft` | `0x10`, caller's key | caller's value |
 //! | `raft` | `0x20`, range, replica, `1` | vote |
 //! | `raft` | `0x20`, range, replica, `2` | purged log id, or that nothing is purged; the first row a group ever gets |
 //! | `raft` | `0x20`, range, replica, `4` | that the group is being destroyed |
-//! | `raft` | `0x20`, range, replica, `5` | the first entry of each [leader](super::leaders) |
+//! | `raft` | `0x20`, range, replica, `5` | the first entry of each [leader](super::term_index) |
 //! | `log` | `0x01` | number of the last batch |
 //! | `log` | `0x20`, range, replica, index | entry |
 
 use std::fmt;
 use std::ops::RangeInclusive;
 
-use crate::ids::{RangeId, ReplicaId};
+use crate::types::ids::{RangeId, ReplicaId};
 
 /// The keyspace of votes, bounds and local records.
 pub(super) const RAFT_KEYSPACE: &str = "raft";

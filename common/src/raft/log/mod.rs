@@ -13,27 +13,27 @@
 //! - What was acknowledged is there when the log opens, or it does not open ([`OpenError::Damaged`]).
 //! - After a failed write, fsync or read every call fails and [`LogEngine::failure`] says so. The process must exit.
 //!
-//! The layout is in `keys` and `records`, and described in `docs/raft-log.md`.
+//! The layout is in `keys` and `records`, and described in `docs/internals/raft-log.md`.
 
 mod cache;
 mod committer;
+mod compaction_filter;
+mod completions;
 mod database;
+mod disk_stall;
+mod disk_usage;
 mod error;
-mod footprint;
 mod format;
 mod group;
 mod health;
 mod keys;
-mod leaders;
-mod loading;
 mod metrics;
-mod news;
-mod progress;
 mod queue;
 mod reader;
 pub mod records;
+mod recovery;
 mod state;
-mod sweep;
+mod term_index;
 mod worker;
 
 #[cfg(test)]
@@ -49,27 +49,25 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot, watch};
 
-use crate::ids::{RangeId, ReplicaId};
-use crate::raft::tables::TableWatch;
-use crate::raft::types::{Entry, LogId, Vote};
-
-pub use self::error::Error;
-pub use self::group::GroupLog;
-pub use self::keys::GroupId;
-pub use self::progress::Progress;
-pub use super::journal::OpenError;
-
 use self::cache::Budget;
+use self::compaction_filter::SweepOrder;
 use self::database::{Database, Row};
-use self::footprint::Footprint;
+pub use self::disk_stall::Progress;
+use self::disk_usage::Footprint;
+pub use self::error::Error;
 use self::group::Group;
+pub use self::group::GroupLog;
 use self::health::Health;
+pub use self::keys::GroupId;
 use self::keys::GroupRow;
 use self::metrics::Metrics;
 use self::queue::{Done, Queue, Write};
 use self::state::State;
-use self::sweep::SweepOrder;
 use self::worker::Worker;
+use crate::raft::types::{Entry, LogId, Vote};
+use crate::storage::stats::TableWatch;
+pub use crate::storage::wal::OpenError;
+use crate::types::ids::{RangeId, ReplicaId};
 
 /// Longest key of a local record, in bytes.
 pub const MAX_LOCAL_KEY_BYTES: usize = 256;
@@ -168,7 +166,7 @@ impl LogEngine {
     /// Checks the journal in `dir`, opens the log or creates it, and starts the committer. Callbacks fire with the
     /// runtime entered that this is called in, if there is one. Blocks for as long as it takes to read the journal.
     pub fn open(dir: &Path, options: Options) -> Result<Self, OpenError> {
-        let loading::Opened { shared, committer } = loading::open(dir, options)?;
+        let recovery::Opened { shared, committer } = recovery::open(dir, options)?;
         let worker = Worker::start(committer).map_err(|error| OpenError::io(dir, error))?;
         let committing = Committing {
             queue: Arc::clone(&shared.queue),
@@ -264,7 +262,7 @@ impl LogEngine {
     /// Every replica for which anything is stored, also if it is only half dropped, in order.
     pub fn groups(&self) -> Result<Vec<(RangeId, ReplicaId)>, Error> {
         self.shared.health.check()?;
-        let groups = loading::groups(&self.shared.database)?;
+        let groups = recovery::groups(&self.shared.database)?;
         Ok(groups.into_iter().map(|id| (id.range, id.replica)).collect())
     }
 

@@ -15,16 +15,15 @@ use smallvec::SmallVec;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
-use crate::clock::Instant;
-use crate::raft::types::{TypeConfig, Vote};
-
+use super::compaction_filter::SweepOrder;
+use super::completions::Waiter;
 use super::database::Row;
 use super::error::Error;
 use super::group::Group;
 use super::metrics::Metrics;
-use super::news::Waiter;
 use super::state::Stored;
-use super::sweep::SweepOrder;
+use crate::env::clock::Instant;
+use crate::raft::types::{TypeConfig, Vote};
 
 /// What goes into one batch, in bytes, a single larger write apart.
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
@@ -163,7 +162,7 @@ impl Queue {
     pub(super) fn wake_from(self: &Arc<Self>, runtime: &Handle) {
         self.has_waker.store(true, Ordering::SeqCst);
         #[cfg(feature = "simulation")]
-        if crate::simulation::is_on() {
+        if crate::testing::simulation::is_on() {
             return; // The committer is a task itself, and waits in `filled`.
         }
         let waker = Waker(Arc::clone(self));

@@ -1,23 +1,21 @@
 //! Reads entries back: the newest from memory, the rest from the database.
 
-use std::io;
 use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::vec;
+use std::{io, vec};
 
 use futures::Stream;
 use openraft::errors::LeaderChanged;
 use openraft::storage::LeaderBoundedStreamError;
 
-use crate::blocking;
-use crate::raft::types::{Entry, LeaderId, TypeConfig, Vote};
-
 use super::error::Error;
 use super::group::{Group, GroupLog, MAX_READ_BYTES};
 use super::records;
 use super::state::State;
+use crate::env::blocking;
+use crate::raft::types::{Entry, LeaderId, TypeConfig, Vote};
 
 /// Reads that are under way on threads of their own, at most.
 pub(super) const READERS: u32 = 4;
@@ -281,10 +279,10 @@ impl Stream for EntryStream<LeaderId> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::{RangeId, ReplicaId};
     use crate::raft::log::cache::Budget;
     use crate::raft::log::keys::GroupId;
     use crate::raft::types::Payload;
+    use crate::types::ids::{RangeId, ReplicaId};
 
     #[test]
     fn what_was_purged_while_it_was_read_does_not_count() {

@@ -21,7 +21,7 @@ impl Worker {
     /// The operating system gave no thread.
     pub(super) fn start(committer: Committer) -> io::Result<Self> {
         #[cfg(feature = "simulation")]
-        if crate::simulation::is_on() {
+        if crate::testing::simulation::is_on() {
             return Ok(Self::Task(tokio::spawn(committer.run_simulated())));
         }
         let thread = thread::Builder::new().name("raft-log".to_owned());

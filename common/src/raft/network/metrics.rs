@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use metrics::{Counter, Histogram, counter, histogram};
 
-use crate::ids::StoreId;
 use crate::telemetry::peer_label;
+use crate::types::ids::StoreId;
 
 /// Messages given to the transport, by type.
 const SENT: &str = "holdfast_raft_messages_sent_total";

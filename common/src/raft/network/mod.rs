@@ -1,8 +1,8 @@
-//! Raft between processes: openraft's network over [`crate::net`], in the words of [`crate::proto::raft`].
+//! Raft between processes: openraft's network over [`crate::rpc`], in the words of [`crate::proto::raft`].
 //!
 //! [`Outbound`] carries the messages of all groups of this process to others; each group gets a [`GroupNetwork`] from
 //! it to give to openraft. [`Inbound`] takes what others send and hands it to the group that it finds through
-//! [`Groups`]; the process's [`net::Service`](crate::net::Service) forwards the methods that
+//! [`Groups`]; the process's [`net::Service`](crate::rpc::Service) forwards the methods that
 //! [`is_raft`] names. A store (many groups) and a placement member (one) use the same code.
 //!
 //! - **Appends** are pipelined: a stream keeps several in flight, bounded in number and bytes, and yields their answers
@@ -20,25 +20,24 @@
 //! request for a vote waits a moment for a replica that is still to come.
 
 mod convert;
-pub mod decoding;
+pub mod fuzzing;
 mod inbound;
 mod metrics;
 mod outbound;
+mod rate_limiter;
 mod staging;
-mod throttle;
 mod timings;
 
 #[cfg(test)]
 mod tests;
 
 pub use self::inbound::{Groups, Inbound, Leader, is_raft};
+pub(super) use self::metrics::SNAPSHOT_PHASES;
 pub use self::outbound::{
     CanDelayCommit, GroupNetwork, Horizon, Hush, Outbound, PausedFollowers, PeerReplica, Resolve,
 };
 pub use self::staging::{SnapshotLimits, Staging};
 pub use self::timings::RaftTimings;
-
-pub(super) use self::metrics::SNAPSHOT_PHASES;
 
 /// Makes every series of the network exist, at zero.
 pub(super) fn init_metrics() {

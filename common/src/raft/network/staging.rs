@@ -10,8 +10,8 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::throttle::Throttle;
-use crate::blocking;
+use super::rate_limiter::Throttle;
+use crate::env::blocking;
 
 /// Buffer for reading a file through its checksum.
 const READ_BYTES: usize = 256 * 1024;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use openraft::{Config, ConfigError, SnapshotPolicy};
 
-use crate::limits::{LogEntries, log_entries};
+use crate::types::limits::{LogEntries, log_entries};
 
 /// How long things may take. The defaults are for stores in one region, with round trips well below 50 ms.
 #[derive(Clone, Debug)]

@@ -8,7 +8,7 @@ use futures::executor::block_on;
 use openraft::storage::RaftLogStorage;
 
 use super::*;
-use crate::clock;
+use crate::env::clock;
 use crate::raft::log::{Error, LocalWrite};
 use crate::raft::types::Vote;
 

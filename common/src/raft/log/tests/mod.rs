@@ -1,6 +1,6 @@
 //! Tests of the whole log, over real directories.
 
-mod damage;
+mod corruption;
 mod durability;
 mod failure;
 mod groups;
@@ -19,8 +19,8 @@ use openraft::type_config::TypeConfigExt;
 use tempfile::TempDir;
 
 use super::{GroupId, GroupLog, LogEngine, OpenError, Options, records};
-use crate::ids::{RangeId, ReplicaId};
 use crate::raft::types::{Command, Entry, LogId, Payload, TypeConfig};
+use crate::types::ids::{RangeId, ReplicaId};
 
 fn directory() -> TempDir {
     tempfile::tempdir().expect("a temporary directory")

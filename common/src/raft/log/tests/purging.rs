@@ -5,7 +5,7 @@ use std::time::Duration;
 use openraft::storage::RaftLogStorage;
 
 use super::*;
-use crate::clock;
+use crate::env::clock;
 use crate::raft::log::database::Row;
 
 #[tokio::test]

@@ -9,10 +9,10 @@ use openraft::storage::RaftStateMachine;
 use tokio::task::unconstrained;
 
 use super::respond;
-use crate::net::Reply;
 use crate::proto::raft::{Appended, Refusal};
 use crate::raft::network::convert;
 use crate::raft::types::{Raft, SnapshotData, TypeConfig};
+use crate::rpc::Reply;
 
 /// Queues `append` for the core before returning, and responds once its entries are durable.
 ///

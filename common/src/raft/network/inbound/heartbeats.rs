@@ -5,12 +5,13 @@ use futures::stream::FuturesUnordered;
 use openraft::storage::RaftStateMachine;
 
 use super::Addressee;
-use crate::clock::{self, Instant};
-use crate::net::Reply;
+use crate::env::clock;
+use crate::env::clock::Instant;
 use crate::proto::raft::{Appended, Beat, Heartbeats, HeartbeatsAnswer, MAX_BEATS, Refusal};
 use crate::proto::{self, DecodeError};
 use crate::raft::network::{RaftTimings, convert};
 use crate::raft::types::{SnapshotData, TypeConfig};
+use crate::rpc::Reply;
 
 /// Reads a message and checks its length.
 pub(super) fn read(body: &[u8]) -> Result<Heartbeats, DecodeError> {

@@ -6,8 +6,8 @@
 
 mod appends;
 mod heartbeats;
+mod snapshot_transfer;
 mod snapshots;
-mod transfer;
 mod votes;
 
 use std::fmt::Display;
@@ -22,11 +22,11 @@ use self::snapshots::Snapshots;
 use self::votes::Early;
 use super::metrics::Received;
 use super::{Staging, convert};
-use crate::ids::{RangeId, ReplicaId};
-use crate::net::{ErrorCode, Reply, Request};
 use crate::proto::raft::{Append, Refusal, Route, SnapshotHeader, Transfer, TransferAnswer, VoteRequest};
 use crate::proto::{self, method};
 use crate::raft::types::{Raft, SnapshotData, TypeConfig};
+use crate::rpc::{ErrorCode, Reply, Request};
+use crate::types::ids::{RangeId, ReplicaId};
 
 /// Votes, leadership transfers and messages of heartbeats being answered at a time.
 const MAX_TASKS: usize = 1024;
@@ -135,7 +135,7 @@ where
     }
 
     /// Serves a request whose method [`is_raft`]; refuses any other. Never blocks. Must be called in a tokio runtime, and
-    /// for the requests of one connection in their order: [`net::Service::call`](crate::net::Service::call) is.
+    /// for the requests of one connection in their order: [`net::Service::call`](crate::rpc::Service::call) is.
     pub fn handle(&self, request: Request, reply: Reply) {
         match request.method {
             method::RAFT_APPEND => self.append(request, reply),

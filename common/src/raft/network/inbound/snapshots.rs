@@ -8,12 +8,12 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use super::Groups;
-use super::transfer::{Place, Step, Transfer};
-use crate::ids::{RangeId, ReplicaId};
-use crate::net::Reply;
+use super::snapshot_transfer::{Place, Step, Transfer};
 use crate::proto::raft::{Refusal, Route, SnapshotHeader, SnapshotMessage};
 use crate::raft::network::{Staging, metrics};
 use crate::raft::types::{SnapshotData, TypeConfig};
+use crate::rpc::Reply;
+use crate::types::ids::{RangeId, ReplicaId};
 
 /// Messages of one transfer that may wait: more than a sender has under way.
 const MAX_WAITING: usize = 16;

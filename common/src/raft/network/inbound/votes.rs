@@ -8,11 +8,12 @@ use openraft::storage::RaftStateMachine;
 use tokio::sync::Semaphore;
 
 use super::{Addressee, Admitted, Groups, Voter, respond};
-use crate::clock::{self, Instant};
-use crate::net::Reply;
+use crate::env::clock;
+use crate::env::clock::Instant;
 use crate::proto::raft::{Refusal, Route, VoteAnswer, VoteRequest};
 use crate::raft::network::convert;
 use crate::raft::types::{SnapshotData, TypeConfig};
+use crate::rpc::Reply;
 
 /// Requests that wait for their replica at a time.
 const MAX_EARLY: usize = 1024;

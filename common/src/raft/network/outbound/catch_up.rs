@@ -4,7 +4,7 @@
 //! in hundreds of groups. If all of those streams read and sent as much as they may, the leader
 //! would do nothing else, and most appends would time out and be sent again. So streams to lagging
 //! followers share one [`Window`] per store, and read no entries until they hold a permit from it.
-//! Followers that keep up bypass the window. See `docs/adr/0019-followers-that-lack-much-take-turns.md`.
+//! Followers that keep up bypass the window. See `docs/adr/0019-follower-catch-up-limit.md`.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::TaskTracker;
 
-use crate::clock;
+use crate::env::clock;
 use crate::raft::types::LogId;
 
 /// Bytes in flight to all lagging followers on one store. A window four times as large did not

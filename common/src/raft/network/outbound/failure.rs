@@ -5,13 +5,13 @@ use std::time::Duration;
 use openraft::errors::{NetworkError, RPCError, Timeout, Unreachable};
 use openraft::network::RPCTypes;
 
-use crate::ids::StoreId;
-use crate::net;
 use crate::proto::DecodeError;
 use crate::proto::raft::{Refusal, Route};
 use crate::raft::network::convert::{Implausible, Unsendable};
 use crate::raft::network::metrics::Sent;
 use crate::raft::types::TypeConfig;
+use crate::rpc;
+use crate::types::ids::StoreId;
 
 /// Why a message had no effect, or none that is known.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -19,7 +19,7 @@ pub(super) enum Failure {
     #[error("the address of store {0} is not known")]
     NoAddress(StoreId),
     #[error(transparent)]
-    Net(#[from] net::Error),
+    Net(#[from] rpc::Error),
     #[error("the peer refused: {0}")]
     Refused(#[from] Refusal),
     #[error("the peer's answer makes no sense: {0}")]
@@ -45,7 +45,7 @@ impl Failure {
     pub(super) fn count(&self, sent: &Sent) {
         let counter = match self {
             Self::Hushed | Self::LeftBehind | Self::LeftAlone => return,
-            Self::Net(net::Error::DeadlineExceeded { sent: true }) => &sent.timeout,
+            Self::Net(rpc::Error::DeadlineExceeded { sent: true }) => &sent.timeout,
             Self::Net(error) if !error.certainly_not_delivered() => &sent.lost,
             Self::Refused(_) => &sent.refused,
             Self::BadAnswer(_) | Self::Implausible(_) => &sent.bad_answer,
@@ -58,14 +58,14 @@ impl Failure {
     /// succeed, and backs off from all else.
     pub(super) fn into_rpc(self, action: RPCTypes, route: Route, timeout: Duration) -> RPCError<TypeConfig> {
         match self {
-            Self::Net(net::Error::DeadlineExceeded { sent: true }) => Timeout {
+            Self::Net(rpc::Error::DeadlineExceeded { sent: true }) => Timeout {
                 action,
                 id: route.from,
                 target: route.to,
                 timeout,
             }
             .into(),
-            Self::Net(error @ net::Error::Lost { .. }) => NetworkError::new(&error).into(),
+            Self::Net(error @ rpc::Error::Lost { .. }) => NetworkError::new(&error).into(),
             other => Unreachable::new(&other).into(),
         }
     }

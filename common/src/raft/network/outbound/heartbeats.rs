@@ -18,14 +18,15 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::Shared;
-use super::by_store::ByStore;
 use super::failure::Failure;
-use crate::ids::StoreId;
-use crate::net::Lane;
+use super::per_store::ByStore;
+use crate::env::clock;
 use crate::proto::raft::{Appended, Beat, Heartbeats, HeartbeatsAnswer, MAX_BEATS};
 use crate::proto::{self, DecodeError, method};
 use crate::raft::network::metrics;
-use crate::{clock, net};
+use crate::rpc;
+use crate::rpc::Lane;
+use crate::types::ids::StoreId;
 
 /// How much longer heartbeats wait for each group that shares the link.
 const GATHER_PER_GROUP: Duration = Duration::from_micros(200);
@@ -165,7 +166,7 @@ fn gather_time(lines: u32, longest: Duration) -> Duration {
 }
 
 /// Gives every heartbeat its answer.
-fn distribute(waiting: Vec<Waiting>, outcome: Result<Bytes, net::Error>) {
+fn distribute(waiting: Vec<Waiting>, outcome: Result<Bytes, rpc::Error>) {
     let answers = match outcome
         .map_err(Failure::from)
         .and_then(|body| read_answers(&body, waiting.len()))

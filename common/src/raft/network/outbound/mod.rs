@@ -3,16 +3,16 @@
 //! One [`Outbound`] serves the process. A group has a [`GroupNetwork`], which makes a [`PeerReplica`] for every use that
 //! openraft has for a peer: replication, heartbeats, votes, a snapshot.
 
-mod by_store;
 mod catch_up;
 mod commit_delay;
 mod failure;
+mod heartbeat_gate;
 mod heartbeats;
-mod horizon;
-mod hush;
 mod paused;
 mod peer;
+mod per_store;
 mod pipeline;
+mod purge_watermark;
 mod snapshot;
 
 use std::sync::Arc;
@@ -21,18 +21,18 @@ use openraft::network::RaftNetworkFactory;
 use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
 
-use self::by_store::ByStore;
 pub use self::commit_delay::CanDelayCommit;
-pub use self::horizon::Horizon;
-pub use self::hush::Hush;
+pub use self::heartbeat_gate::Hush;
 pub use self::paused::PausedFollowers;
 pub use self::peer::PeerReplica;
+use self::per_store::ByStore;
+pub use self::purge_watermark::Horizon;
 use super::metrics::Sent;
 use super::{RaftTimings, Staging};
-use crate::ids::{RangeId, ReplicaId, StoreId};
-use crate::net;
 use crate::proto::raft::Route;
 use crate::raft::types::{Node, TypeConfig};
+use crate::rpc;
+use crate::types::ids::{RangeId, ReplicaId, StoreId};
 
 /// Knows where processes can be reached at this moment.
 pub trait Resolve: Send + Sync + 'static {
@@ -46,7 +46,7 @@ pub struct Outbound(Arc<Shared>);
 
 /// What all senders of a process share.
 struct Shared {
-    client: net::Client,
+    client: rpc::Client,
     resolve: Arc<dyn Resolve>,
     staging: Arc<Staging>,
     timings: RaftTimings,
@@ -59,7 +59,7 @@ struct Shared {
 impl Outbound {
     /// Call it in a tokio runtime, after the metrics recorder is installed.
     pub fn new(
-        client: net::Client,
+        client: rpc::Client,
         resolve: Arc<dyn Resolve>,
         staging: Arc<Staging>,
         timings: RaftTimings,

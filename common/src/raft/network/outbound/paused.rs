@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::ids::ReplicaId;
+use crate::types::ids::ReplicaId;
 
 /// The followers of one group that are sent neither entries nor snapshots. Heartbeats and votes
 /// are still sent. Clones share the set.

@@ -24,13 +24,13 @@ use super::heartbeats::BeatLine;
 use super::pipeline::{Pipeline, Transport};
 use super::snapshot::SendError;
 use super::{GroupNetwork, snapshot};
-use crate::clock;
-use crate::ids::{ReplicaId, StoreId};
-use crate::net::{Call, Lane, Peer};
+use crate::env::clock;
 use crate::proto::raft::{Appended, Heartbeats, Refusal, Route, TransferAnswer, VoteAnswer};
 use crate::proto::{self, method};
 use crate::raft::network::convert;
 use crate::raft::types::{Snapshot, SnapshotData, TypeConfig, Vote};
+use crate::rpc::{Call, Lane, Peer};
+use crate::types::ids::{ReplicaId, StoreId};
 
 /// Sends the messages of one replica to another.
 pub struct PeerReplica {

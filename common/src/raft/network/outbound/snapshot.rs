@@ -19,15 +19,15 @@ use openraft::errors::StreamingError;
 
 use super::Shared;
 use super::failure::Failure;
-use crate::ids::StoreId;
-use crate::net::{Call, Lane, Peer};
+use crate::env::{blocking, clock};
 use crate::proto::raft::{Refusal, Route, SnapshotAnswer, SnapshotChunk, SnapshotHeader, SnapshotMessage};
 use crate::proto::{self, method};
 use crate::raft::network::convert;
 use crate::raft::network::staging::{self, Staging, TempFile};
 use crate::raft::types::{Snapshot, SnapshotData, Spool, TypeConfig, Vote};
+use crate::rpc::{Call, Lane, Peer};
 use crate::telemetry::disk;
-use crate::{blocking, clock};
+use crate::types::ids::StoreId;
 
 /// Length of a chunk, bytes.
 const CHUNK_BYTES: usize = 256 * 1024;

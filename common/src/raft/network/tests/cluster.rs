@@ -19,11 +19,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use super::memory::{MemoryLog, MemoryMachine};
-use crate::clock::{self, Instant};
-use crate::ids::{ClusterId, RangeId, ReplicaId, StoreId};
-use crate::net::{
-    Client, ClientConfig, ClusterIdCell, PeerInfo, Reply, Request, Role, Server, ServerConfig, Service,
-};
+use crate::env::clock;
+use crate::env::clock::Instant;
 use crate::proto::raft::{Append, Heartbeats, SnapshotHeader, SnapshotMessage};
 use crate::proto::{self, method};
 use crate::raft::network::{
@@ -31,6 +28,10 @@ use crate::raft::network::{
     is_raft,
 };
 use crate::raft::types::{Command, Node, Raft, TypeConfig};
+use crate::rpc::{
+    Client, ClientConfig, ClusterIdCell, PeerInfo, Reply, Request, Role, Server, ServerConfig, Service,
+};
+use crate::types::ids::{ClusterId, RangeId, ReplicaId, StoreId};
 
 /// Long enough for anything that is going to happen at all.
 pub(super) const PATIENCE: Duration = Duration::from_secs(60);

@@ -1,9 +1,9 @@
 //! The network under openraft itself: processes on loopback sockets, with logs and state machines in memory.
 
-mod applying;
 mod cluster;
 mod memory;
 mod replication;
 mod snapshots;
+mod stalled_apply;
 mod upstream;
 mod voting;

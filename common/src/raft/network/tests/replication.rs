@@ -6,12 +6,12 @@ use openraft::network::{RPCOption, RaftNetworkV2};
 use openraft::raft::AppendEntriesRequest;
 
 use super::cluster::{Cluster, PATIENCE, metrics, replica, same, until, write};
-use crate::clock;
-use crate::ids::{RangeId, ReplicaId};
-use crate::net::{Error, ErrorCode, Lane};
+use crate::env::clock;
 use crate::proto::method;
 use crate::proto::raft::{Append, Entry, LogId, Membership, Payload, Route};
 use crate::raft::types::Vote;
+use crate::rpc::{Error, ErrorCode, Lane};
+use crate::types::ids::{RangeId, ReplicaId};
 
 #[tokio::test]
 async fn ten_thousand_entries_arrive_everywhere_in_order() {

@@ -5,14 +5,14 @@ use bytes::Bytes;
 
 use super::cluster::{Cluster, PATIENCE, metrics, replica, same, until, write};
 use super::memory::MemoryMachine;
-use crate::clock;
-use crate::ids::{RangeId, StoreId};
-use crate::net::Lane;
+use crate::env::clock;
 use crate::proto::raft::{
     LogId, Membership, Refusal, Route, SnapshotAnswer, SnapshotChunk, SnapshotHeader, SnapshotMessage,
 };
 use crate::proto::{self, method};
 use crate::raft::types::{Node, Raft};
+use crate::rpc::Lane;
+use crate::types::ids::{RangeId, StoreId};
 
 /// A range on store 1 whose log is gone, so that a new replica needs a snapshot, of about 2 MiB.
 async fn compacted(cluster: &Cluster) -> (Arc<Raft<MemoryMachine>>, Vec<Bytes>) {

@@ -1,5 +1,5 @@
 //! openraft behaviour that Holdfast's safety or liveness depends on. These tests fail if an upgrade
-//! changes it. `docs/upstream.md` explains each case.
+//! changes it. `docs/internals/upstream.md` explains each case.
 
 use std::task::Poll;
 
@@ -11,9 +11,9 @@ use openraft::type_config::TypeConfigExt;
 
 use super::cluster::{Cluster, PATIENCE, metrics, patient, replica, same, until, write};
 use super::voting::{candidacy, orphan};
-use crate::ids::StoreId;
 use crate::raft::network::RaftTimings;
 use crate::raft::types::{Node, TypeConfig, Vote};
+use crate::types::ids::StoreId;
 
 /// Leases and ReadIndex count from the time at which an acknowledged request was sent. An old
 /// response must not be credited to a newer request that ends at the same entry.

@@ -1,0 +1,4 @@
+//! Tests.
+
+mod corruption;
+mod forged;

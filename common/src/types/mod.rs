@@ -1,0 +1,8 @@
+//! Value types that all processes share: IDs, keys, range descriptors, revisions and size limits.
+
+pub mod ids;
+pub mod key;
+pub mod limits;
+pub mod load;
+pub mod range;
+pub mod revision;

@@ -1,0 +1,18 @@
+//! Handlers of the `/v1` admin API, one module per resource.
+
+pub(crate) mod cluster;
+pub(crate) mod cluster_health;
+pub(crate) mod consistency_check;
+pub(crate) mod decisions;
+pub(crate) mod decommission;
+pub(crate) mod heatmap;
+pub(crate) mod live;
+pub(crate) mod member_add;
+pub(crate) mod operators;
+pub(crate) mod plan;
+pub(crate) mod presplit;
+pub(crate) mod ranges;
+pub(crate) mod settings;
+pub(crate) mod stores;
+pub(crate) mod tokens;
+pub(crate) mod unsafe_recovery;

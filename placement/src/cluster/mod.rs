@@ -1,0 +1,6 @@
+//! The leader's in-memory view of the cluster, built from store heartbeats.
+
+pub(crate) mod heartbeat_chunks;
+pub(crate) mod range_load;
+pub mod reports;
+pub mod view;

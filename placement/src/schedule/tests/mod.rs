@@ -1,0 +1,5 @@
+//! Tests.
+
+mod balance;
+mod convergence;
+mod hot;

@@ -1,0 +1,157 @@
+//! Rows as JSON, written straight into the answer's bytes: `{"key","value","revision"}`, with `key_base64` and
+//! `value_base64` for what is not UTF-8, and `expires_ms` for a record with a time to live.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use holdfast_common::proto::kv::Row;
+
+/// Appends a row.
+pub(crate) fn write_row(out: &mut Vec<u8>, row: &Row, keys_only: bool) {
+    out.push(b'{');
+    write_member(out, "key", row.key.as_bytes());
+    if !keys_only {
+        out.push(b',');
+        write_member(out, "value", &row.record.value);
+    }
+    out.extend_from_slice(b",\"revision\":\"");
+    out.extend_from_slice(row.record.revision.to_string().as_bytes());
+    out.push(b'"');
+    write_expiry(out, row.record.expires_ms);
+    out.push(b'}');
+}
+
+/// Appends a row as files of exports have it: without its revision, which an import can't give it.
+pub(crate) fn write_exported(out: &mut Vec<u8>, row: &Row) {
+    out.push(b'{');
+    write_member(out, "key", row.key.as_bytes());
+    out.push(b',');
+    write_member(out, "value", &row.record.value);
+    write_expiry(out, row.record.expires_ms);
+    out.push(b'}');
+}
+
+/// Appends `,"expires_ms":…` behind other members, if the record ceases to exist.
+pub(crate) fn write_expiry(out: &mut Vec<u8>, expires_ms: u64) {
+    if expires_ms != 0 {
+        out.extend_from_slice(format!(",\"expires_ms\":{expires_ms}").as_bytes());
+    }
+}
+
+/// Appends `"name":"…"` where the bytes are UTF-8, else `"name_base64":"…"`.
+pub(crate) fn write_member(out: &mut Vec<u8>, name: &str, bytes: &[u8]) {
+    out.push(b'"');
+    out.extend_from_slice(name.as_bytes());
+    match str::from_utf8(bytes) {
+        Ok(text) => {
+            out.extend_from_slice(b"\":");
+            write_text(out, text);
+        }
+        Err(_) => {
+            out.extend_from_slice(b"_base64\":\"");
+            let start = out.len();
+            out.resize(start + bytes.len().div_ceil(3) * 4, 0);
+            // The room is exactly what padded base64 takes.
+            let written = STANDARD.encode_slice(bytes, &mut out[start..]).unwrap_or(0);
+            out.truncate(start + written);
+            out.push(b'"');
+        }
+    }
+}
+
+fn write_text(out: &mut Vec<u8>, text: &str) {
+    // A string always serializes, and a vector takes every byte.
+    let _ = serde_json::to_writer(out, text);
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use holdfast_common::proto::kv::Record;
+    use holdfast_common::types::key::Key;
+    use holdfast_common::types::revision::Revision;
+    use proptest::prelude::*;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn written(key: &[u8], value: &[u8], keys_only: bool) -> Value {
+        written_until(0, key, value, keys_only)
+    }
+
+    fn written_until(expires_ms: u64, key: &[u8], value: &[u8], keys_only: bool) -> Value {
+        let record = Record {
+            revision: Revision(u64::MAX),
+            expires_ms,
+            value: Bytes::copy_from_slice(value),
+        };
+        let row = Row {
+            key: Key::new(Bytes::copy_from_slice(key)).expect("a key"),
+            record,
+        };
+        let mut out = Vec::new();
+        write_row(&mut out, &row, keys_only);
+        serde_json::from_slice(&out).expect("JSON")
+    }
+
+    #[test]
+    fn text_is_text_and_the_rest_is_base64() {
+        let revision = u64::MAX.to_string();
+        assert_eq!(
+            written(b"k", b"v", false),
+            json!({"key": "k", "value": "v", "revision": revision})
+        );
+        assert_eq!(
+            written(b"k", b"v", true),
+            json!({"key": "k", "revision": revision})
+        );
+        assert_eq!(
+            written(b"\xff", b"", false),
+            json!({"key_base64": "/w==", "value": "", "revision": revision})
+        );
+        let expected = json!({"key": "\0\"\n", "value_base64": "gIA=", "revision": revision});
+        assert_eq!(written(b"\0\"\n", b"\x80\x80", false), expected);
+    }
+
+    #[test]
+    fn a_row_tells_when_it_ceases_to_exist() {
+        let revision = u64::MAX.to_string();
+        assert_eq!(
+            written_until(1_700, b"k", b"v", false),
+            json!({"key": "k", "value": "v", "revision": revision, "expires_ms": 1_700})
+        );
+        assert_eq!(
+            written_until(1_700, b"k", b"v", true),
+            json!({"key": "k", "revision": revision, "expires_ms": 1_700})
+        );
+    }
+
+    /// `holdfast kv export` writes the same.
+    #[test]
+    fn files_have_no_revisions() {
+        let mut out = Vec::new();
+        for (key, value, expires_ms) in [("k", &b"v\n"[..], 1_700), ("l", &b"\xff"[..], 0)] {
+            let record = Record {
+                revision: Revision(7),
+                expires_ms,
+                value: Bytes::from_static(value),
+            };
+            let key = Key::new(key).expect("a key");
+            write_exported(&mut out, &Row { key, record });
+        }
+        let expected = r#"{"key":"k","value":"v\n","expires_ms":1700}{"key":"l","value_base64":"/w=="}"#;
+        assert_eq!(str::from_utf8(&out), Ok(expected));
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_come_back(key in prop::collection::vec(any::<u8>(), 1..50), value: Vec<u8>) {
+            let row = written(&key, &value, false);
+            let bytes = |name: &str| match row.get(name) {
+                Some(text) => text.as_str().expect("text").as_bytes().to_vec(),
+                None => STANDARD.decode(row[format!("{name}_base64")].as_str().expect("base64")).expect("base64"),
+            };
+            prop_assert_eq!(bytes("key"), key);
+            prop_assert_eq!(bytes("value"), value);
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! Parsing and encoding of query strings, headers and JSON.
+
+pub(crate) mod etag;
+pub(crate) mod idempotency;
+pub(crate) mod json;
+pub(crate) mod percent;
+pub(crate) mod query;
+pub(crate) mod request_id;

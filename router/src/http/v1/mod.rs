@@ -1,0 +1,14 @@
+//! Handlers of the `/v1` data API, one module per resource.
+
+pub(crate) mod batch;
+pub(crate) mod count_delete;
+pub(crate) mod explain;
+pub(crate) mod export;
+pub(crate) mod kv;
+pub(crate) mod listing;
+pub(crate) mod operations;
+pub(crate) mod page_size;
+pub(crate) mod scan;
+pub(crate) mod sse;
+pub(crate) mod txn;
+pub(crate) mod watch;

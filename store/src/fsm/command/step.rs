@@ -1,0 +1,118 @@
+//! Steps of transactions over several ranges within a command.
+//!
+//! ```text
+//! step u8 | 1, lock: id | anchor (u16 + bytes) | conditions as in a transaction ([`super::txn`])
+//!                    | reads u16 × key (u16 + bytes) | writes u16 × key (u16 + bytes)
+//!         | 2, keep | 3, decide; 4, forget: id
+//! id: begun u64 | router u64
+//! ```
+
+use bytes::{BufMut, BytesMut};
+use holdfast_common::proto::txn::{LockKeys, TxnId, TxnStep};
+use holdfast_common::types::key::Key;
+use holdfast_common::types::limits::MAX_TXN_ITEMS;
+use holdfast_common::types::revision::Revision;
+
+use super::{read_key, txn};
+use crate::storage::codec::{Reader, put_short};
+use crate::storage::corruption::Damage;
+
+const LOCK: u8 = 1;
+const KEEP: u8 = 2;
+const DECIDE: u8 = 3;
+const FORGET: u8 = 4;
+
+/// What [`put_id`] appends.
+pub(super) const ID_BYTES: usize = 16;
+
+/// Bytes that [`put`] appends.
+pub(super) fn encoded_len(step: &TxnStep) -> usize {
+    1 + match step {
+        TxnStep::Lock(lock) => {
+            let anchor = 2 + lock.anchor.as_bytes().len();
+            let conditions = txn::conditions_len(&lock.conditions);
+            ID_BYTES + anchor + conditions + keys_len(&lock.reads) + keys_len(&lock.writes)
+        }
+        TxnStep::Keep => 0,
+        TxnStep::Decide(_) | TxnStep::Forget(_) => ID_BYTES,
+    }
+}
+
+pub(super) fn put(buffer: &mut BytesMut, step: &TxnStep) {
+    match step {
+        TxnStep::Lock(lock) => {
+            buffer.put_u8(LOCK);
+            put_id(buffer, lock.txn);
+            put_short(buffer, lock.anchor.as_bytes());
+            txn::put_conditions(buffer, &lock.conditions);
+            put_keys(buffer, &lock.reads);
+            put_keys(buffer, &lock.writes);
+        }
+        TxnStep::Keep => buffer.put_u8(KEEP),
+        TxnStep::Decide(id) => {
+            buffer.put_u8(DECIDE);
+            put_id(buffer, *id);
+        }
+        TxnStep::Forget(id) => {
+            buffer.put_u8(FORGET);
+            put_id(buffer, *id);
+        }
+    }
+}
+
+pub(super) fn read(reader: &mut Reader) -> Result<TxnStep, Damage> {
+    Ok(match reader.u8()? {
+        LOCK => TxnStep::Lock(Box::new(read_lock(reader)?)),
+        KEEP => TxnStep::Keep,
+        DECIDE => TxnStep::Decide(read_id(reader)?),
+        FORGET => TxnStep::Forget(read_id(reader)?),
+        other => return Err(reader.damage(format!("step {other}"))),
+    })
+}
+
+fn read_lock(reader: &mut Reader) -> Result<LockKeys, Damage> {
+    let lock = LockKeys {
+        txn: read_id(reader)?,
+        anchor: read_key(reader)?,
+        conditions: txn::read_conditions(reader)?,
+        reads: read_keys(reader)?,
+        writes: read_keys(reader)?,
+    };
+    let longest = lock.conditions.len().max(lock.reads.len()).max(lock.writes.len());
+    if longest > MAX_TXN_ITEMS {
+        return Err(reader.damage(format!("a list of {longest} keys to lock")));
+    }
+    Ok(lock)
+}
+
+pub(super) fn put_id(buffer: &mut BytesMut, id: TxnId) {
+    buffer.put_u64_le(id.begun.0);
+    buffer.put_u64_le(id.router);
+}
+
+pub(super) fn read_id(reader: &mut Reader) -> Result<TxnId, Damage> {
+    Ok(TxnId {
+        begun: Revision(reader.u64()?),
+        router: reader.u64()?,
+    })
+}
+
+fn keys_len(keys: &[Key]) -> usize {
+    2 + keys.iter().map(|key| 2 + key.as_bytes().len()).sum::<usize>()
+}
+
+fn put_keys(buffer: &mut BytesMut, keys: &[Key]) {
+    buffer.put_u16_le(keys.len() as u16);
+    for key in keys {
+        put_short(buffer, key.as_bytes());
+    }
+}
+
+fn read_keys(reader: &mut Reader) -> Result<Vec<Key>, Damage> {
+    let count = reader.u16()? as usize;
+    let mut keys = Vec::with_capacity(reader.capacity(count, 3));
+    for _ in 0..count {
+        keys.push(read_key(reader)?);
+    }
+    Ok(keys)
+}

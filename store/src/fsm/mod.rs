@@ -1,0 +1,12 @@
+//! The replicated state machine of a range: commands, how they are applied, and Raft snapshots.
+
+pub mod applied_state;
+pub mod apply;
+pub mod command;
+pub mod idempotency;
+pub mod range_row;
+pub mod sessions;
+pub mod snapshot;
+pub mod state;
+pub mod state_machine;
+pub mod transactions;

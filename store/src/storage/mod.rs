@@ -1,0 +1,8 @@
+//! The data engine and the on-disk formats of keys and values.
+
+pub(crate) mod codec;
+pub mod corruption;
+pub mod engine;
+pub mod keys;
+pub mod record;
+pub mod split_check;
